@@ -3,10 +3,10 @@
 use pg::Report;
 use pgrx::prelude::*;
 
+use super::relation::refresh_relation;
 use super::user_switch::ActingAs;
 
-/// Says of a constraint of `rel` whether all rows are known to obey it.
-#[allow(unsafe_code)]
+/// Records whether all rows of `rel` are known to satisfy a constraint.
 pub fn set_validated(
     constraint: pg_sys::Oid,
     rel: pg_sys::Oid,
@@ -17,10 +17,6 @@ pub fn set_validated(
         "UPDATE pg_catalog.pg_constraint SET convalidated = $2 WHERE oid OPERATOR(pg_catalog.=) $1",
         &[constraint.into(), is_validated.into()],
     )?;
-    // SAFETY: the table exists.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(rel);
-        pg_sys::CommandCounterIncrement();
-    }
+    refresh_relation(rel);
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! Whether this database is the cluster's, and how current the extension's catalogue in it is.
 
+use std::cell::Cell;
+
 use pg::strings;
 use pgrx::prelude::*;
 
@@ -10,15 +12,13 @@ use crate::settings;
 /// in. Elsewhere every hook is inert. Must be called in a transaction.
 #[allow(unsafe_code)]
 pub fn in_cluster_database() -> bool {
-    use std::cell::Cell;
     thread_local! {
         static KNOWN: Cell<Option<bool>> = const { Cell::new(None) };
     }
     if let Some(known) = KNOWN.get() {
         return known;
     }
-    // SAFETY: reads backend state; the look-up runs in a transaction and
-    // returns a palloc'd name or null.
+    // SAFETY: reads backend state; the lookup runs in a transaction and returns a palloc'd name or null.
     unsafe {
         if pg_sys::MyDatabaseId == pg_sys::InvalidOid || !pg_sys::IsTransactionState() {
             return false;

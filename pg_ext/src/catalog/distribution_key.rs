@@ -13,7 +13,7 @@ use super::registry::{ShardedTable, registry};
 /// The type of the expression that a table is sharded by, if it is. The table is not locked.
 #[allow(unsafe_code)]
 pub fn type_of_key_expression(rel: Oid) -> Result<Option<Oid>, Report> {
-    // SAFETY: a guarded call on an expression.
+    // SAFETY: `stored_expressions` returns valid, analysed expressions.
     Ok(stored_expressions(rel)?.first().map(|it| unsafe { pg_sys::exprType(*it) }))
 }
 
@@ -25,7 +25,7 @@ pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut pg_sys::Node>, Report> {
         &[rel.into()],
     )?;
     let stored = stored.and_then(|stored| CString::new(stored).ok());
-    // SAFETY: guarded; PostgreSQL has stored a list of expressions.
+    // SAFETY: postgreSQL has stored a list of expressions.
     Ok(stored.map_or(Vec::new(), |it| unsafe {
         cells(pg_sys::stringToNode(it.as_ptr()).cast()).collect()
     }))

@@ -1,6 +1,6 @@
 //! Which statements fire event triggers.
 //!
-//! Those of the extension do not. The triggers would see partitions and tables in the making, and what they did to
+//! The extension's own statements do not. The triggers would see unfinished partitions and tables, and what they did to
 //! these would be on one node only, or be part of a table that was to stay as it is.
 
 use std::cell::Cell;
@@ -13,7 +13,7 @@ use super::own_work::OwnWork;
 use crate::settings;
 
 thread_local! {
-    /// `None` leaves it to [`OwnWork`].
+    /// Whether statements fire event triggers; `None` leaves the decision to [`OwnWork`].
     static DO_FIRE: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
@@ -23,12 +23,12 @@ pub struct EventTriggers {
 }
 
 impl EventTriggers {
-    /// For statements that the extension has written, and that go through the checks for those of users.
+    /// Suppresses event triggers, for generated statements that go through the same checks as those of users.
     pub fn pass_over() -> Self {
         EventTriggers { outer: DO_FIRE.replace(Some(false)) }
     }
 
-    /// For a user's statement that another node has sent.
+    /// Lets event triggers fire, for a user's statement that another node has sent.
     pub fn fire() -> Self {
         EventTriggers { outer: DO_FIRE.replace(Some(true)) }
     }

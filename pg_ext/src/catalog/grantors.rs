@@ -1,5 +1,5 @@
-//! The grantors of rights. The copy of an object gets all rights from its owner first; a last
-//! attachment then puts the grantors in, or `REVOKE … CASCADE` would miss what was passed on.
+//! The grantors of privileges. The copy of an object gets all privileges from its owner first; a last attachment then
+//! sets the grantors, or `REVOKE … CASCADE` would miss what was passed on.
 
 use cluster::ddl::ObjectAddress;
 use pg::Report;
@@ -8,10 +8,10 @@ use pgrx::prelude::*;
 use super::objects::{addresses, query_json_array, relation_address, with_names_of_the_system};
 use super::user_switch::ActingAs;
 
-/// No other attachment begins so, whatever names users have chosen.
+/// The prefix of attachments that set grantors. No other attachment has it, whatever names users have chosen.
 const BEGINNING: &str = "DO /* grantors */ ";
 
-/// Those attachments, each with its object. Most objects need none.
+/// The attachments that set grantors, each with its object. Most objects need none.
 pub fn grantors_of(objects: &[ObjectAddress]) -> Result<Vec<(ObjectAddress, String)>, Report> {
     let blocks: Vec<(u32, u32, String)> =
         query_json_array(include_str!("grantors.sql"), &addresses(objects))?;
@@ -19,14 +19,14 @@ pub fn grantors_of(objects: &[ObjectAddress]) -> Result<Vec<(ObjectAddress, Stri
     Ok(blocks.into_iter().map(attachment).collect())
 }
 
-/// The same of tables and sequences.
+/// The attachments that set the grantors of tables and sequences.
 pub fn grantors_of_relations(rels: &[pg_sys::Oid]) -> Result<Vec<String>, Report> {
     let objects: Vec<_> = rels.iter().copied().map(relation_address).collect();
     let found = with_names_of_the_system(|| grantors_of(&objects))?;
     Ok(found.into_iter().map(|(_, attachment)| attachment).collect())
 }
 
-/// Whether an attachment is one of them.
+/// Whether an attachment sets grantors.
 pub fn sets_grantors(attachment: &str) -> bool {
     attachment.starts_with(BEGINNING)
 }

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use pg::Report;
-use pg::syscache;
+use pg::syscache::type_name;
 use pgrx::prelude::*;
 
 /// Refuses a type that has no hash, or whose hash is that of an OID: OIDs of
@@ -31,8 +31,4 @@ pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report>
         .hint("Distribute by a column whose type has a hash operator class."));
     }
     Ok(())
-}
-
-fn type_name(type_oid: pg_sys::Oid) -> String {
-    syscache::type_name(type_oid)
 }

@@ -6,27 +6,25 @@
 use std::ffi::{CStr, CString};
 
 use pg::Report;
+use pg::rows::TextRow;
 use pgrx::prelude::*;
 
 use super::user_switch::ActingAs;
 
 /// The rows of a query on the catalogue `source`, every value as text. The
 /// query must use qualified names only: the user's search_path is in force.
-pub fn read_latest(source: pg_sys::Oid, query: &str) -> Result<Vec<Vec<Option<String>>>, Report> {
-    let failed = |what: &str| {
-        Report::internal("could not read the shardman catalogs").detail(format!("{what} failed."))
-    };
-    let query = CString::new(query).map_err(|_| failed("The query"))?;
+pub fn read_latest(source: pg_sys::Oid, query: &str) -> Result<Vec<TextRow>, Report> {
+    let query = CString::new(query).map_err(|_| spi_failed("The query"))?;
     let _acting = ActingAs::owner_of_the_catalogs();
-    // SAFETY: guarded calls in the order that SPI asks for; an error on the way
-    // unwinds, and the transaction's end cleans SPI up.
+    // SAFETY: the calls follow the order that SPI requires; an error on the way unwinds, and the transaction's end
+    // cleans SPI up.
     unsafe {
         if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
-            return Err(failed("SPI_connect"));
+            return Err(spi_failed("SPI_connect"));
         }
         let plan = pg_sys::SPI_prepare(query.as_ptr(), 0, std::ptr::null_mut());
         if plan.is_null() {
-            return Err(failed("SPI_prepare"));
+            return Err(spi_failed("SPI_prepare"));
         }
         let done = pg_sys::SPI_execute_snapshot(
             plan,
@@ -39,22 +37,26 @@ pub fn read_latest(source: pg_sys::Oid, query: &str) -> Result<Vec<Vec<Option<St
             0,
         );
         let rows = if done == pg_sys::SPI_OK_SELECT as i32 {
-            Ok(collect(&*pg_sys::SPI_tuptable))
+            Ok(text_rows(&*pg_sys::SPI_tuptable))
         } else {
-            Err(failed("SPI_execute_snapshot"))
+            Err(spi_failed("SPI_execute_snapshot"))
         };
         pg_sys::SPI_finish();
         rows
     }
 }
 
+/// The error for a step of SPI that has failed.
+pub fn spi_failed(what: &str) -> Report {
+    Report::internal("could not read the shardman catalogs").detail(format!("{what} failed."))
+}
+
 /// The rows of a result, every value as text.
 ///
 /// # Safety
 /// `table` is the result of a SELECT that SPI still holds.
-pub unsafe fn collect(table: &pg_sys::SPITupleTable) -> Vec<Vec<Option<String>>> {
-    // SAFETY: the caller's; numvals tuples of natts columns; SPI_getvalue
-    // returns a palloc'd string or null.
+pub unsafe fn text_rows(table: &pg_sys::SPITupleTable) -> Vec<TextRow> {
+    // SAFETY: SPI holds `numvals` tuples of `natts` columns, and `SPI_getvalue` returns a C string or null.
     unsafe {
         let columns = (*table.tupdesc).natts;
         let rows = std::slice::from_raw_parts(table.vals, table.numvals as usize);

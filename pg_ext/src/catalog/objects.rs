@@ -17,10 +17,12 @@ pub fn with_system_names<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<
     with_settings(&[SEARCH_PATH], work)
 }
 
+/// The object address of a relation.
 pub fn relation_address(rel: pg_sys::Oid) -> ObjectAddress {
     (pg_sys::RelationRelationId.to_u32(), rel.to_u32())
 }
 
+/// Object addresses as two query arguments: the array of their catalogues and that of their OIDs.
 pub fn addresses(objects: &[ObjectAddress]) -> [DatumWithOid<'static>; 2] {
     let (catalogs, ids): (Vec<_>, Vec<_>) = objects
         .iter()
@@ -29,8 +31,8 @@ pub fn addresses(objects: &[ObjectAddress]) -> [DatumWithOid<'static>; 2] {
     [catalogs.into(), ids.into()]
 }
 
-/// Meanwhile names in statements are those of the system unless they are qualified, and constants
-/// are printed so that every session reads them alike.
+/// Runs `work` with only PostgreSQL's own objects in the search path, and with constants printed so that every session
+/// reads them alike.
 pub fn with_names_of_the_system<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     let settings = [
         SEARCH_PATH,

@@ -1,7 +1,8 @@
-//! Telling the extension's own statements from a user's.
+//! Distinguishes the extension's own statements from a user's.
+
+use std::cell::Cell;
 
 use pg::session;
-use std::cell::Cell;
 
 use super::user_switch::ActingAs;
 
@@ -20,7 +21,7 @@ impl OwnWork {
         OwnWork(())
     }
 
-    /// Whether one is going on.
+    /// Whether an [`OwnWork`] is alive.
     pub fn is_going_on() -> bool {
         DEPTH.get() > 0
     }
@@ -33,7 +34,6 @@ impl Drop for OwnWork {
 }
 
 /// Whether what runs is the extension's own work.
-#[allow(unsafe_code)]
 pub fn is_own_work() -> bool {
     OwnWork::is_going_on() || ActingAs::is_anyone() || session::is_creating_extension()
 }

@@ -2,20 +2,20 @@
 //! that is.
 #![allow(unsafe_code)]
 
-use pg::locks;
 use std::ffi::CString;
 use std::num::NonZeroUsize;
 
 use cluster::PartitionNumber;
-use pg::Report;
 use pg::relation::printed_name;
 use pg::strings::text_of;
+use pg::{Report, locks};
 use pgrx::heap_tuple::PgHeapTuple;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::distribution_key::type_of_key_expression;
 use super::registry::{ShardedTable, registry};
+use super::relation::column_type;
 
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
@@ -32,12 +32,12 @@ pub extern "C-unwind" fn pg_finfo_get_partition_for_value_wrapper()
 pub unsafe extern "C-unwind" fn get_partition_for_value_wrapper(
     call: pg_sys::FunctionCallInfo,
 ) -> pg_sys::Datum {
-    // SAFETY: PostgreSQL calls it as such; no destructor is live here.
-    unsafe { pg::callback(|| Ok(answer(call)?)) }
+    // SAFETY: the function manager passes a valid `call`, and this frame has no destructors.
+    unsafe { pg::callback(|| Ok(partition_for_arguments(call)?)) }
 }
 
-unsafe fn answer(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
-    // SAFETY: the caller's; as many arguments as the call says.
+unsafe fn partition_for_arguments(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: `call` comes from the function manager and has `nargs` arguments.
     unsafe {
         let count = usize::try_from((*call).nargs).unwrap_or(0);
         let arguments = (*call).args.as_slice(count);
@@ -56,7 +56,7 @@ unsafe fn answer(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report
             true => Ok(None),
             false => print(type_of_argument(call, at)?, arguments[at].value).map(Some),
         });
-        let values = typed(table, &printed.collect::<Result<Vec<_>, Report>>()?)?;
+        let values = typed_arguments(table, &printed.collect::<Result<Vec<_>, Report>>()?)?;
         let bounds = bounds_of(table)?;
         let query = format!(
             "SELECT ROW(m.node_id, n.nspname, c.relname,
@@ -91,7 +91,7 @@ pub unsafe fn partition_of_key(
     call: pg_sys::FunctionCallInfo,
     at: usize,
 ) -> Result<PartitionNumber, Report> {
-    // SAFETY: the caller's; a composite value has its type in it.
+    // SAFETY: `call` has a non-null argument at `at`, and a composite value carries its own type.
     let printed = unsafe {
         let (key, type_oid) =
             ((*call).args.as_slice(at + 1)[at].value, type_of_argument(call, at)?);
@@ -111,7 +111,7 @@ pub unsafe fn partition_of_key(
             }
         }
     };
-    let values = typed(table, &printed)?;
+    let values = typed_arguments(table, &printed)?;
     let bounds = bounds_of(table)?;
     let sql = format!(
         "SELECT p.pnum FROM {bounds}
@@ -120,7 +120,7 @@ pub unsafe fn partition_of_key(
     );
     // Without a transaction id, for which moves would wait.
     let found = Spi::connect(|client| client.select(&sql, Some(1), &[])?.first().get_one::<i32>())?;
-    // It has locked the table once, and whoever waits for a move of it must not.
+    // The query has locked the table once. A caller that waits for a move of the table must not hold that lock.
     locks::unlock_relation(table.rel, pg_sys::AccessShareLock);
     let number = found.and_then(|number| u16::try_from(number).ok());
     number.map(PartitionNumber).ok_or_else(|| {
@@ -139,11 +139,11 @@ fn bounds_of(table: &ShardedTable) -> Result<String, Report> {
 }
 
 /// Values of the distribution columns as more arguments of `satisfies_hash_partition()`.
-fn typed(table: &ShardedTable, printed: &[Option<String>]) -> Result<String, Report> {
+fn typed_arguments(table: &ShardedTable, printed: &[Option<String>]) -> Result<String, Report> {
     let columns = &table.distribution_columns;
     let types = match type_of_key_expression(table.rel)? {
         Some(own) => vec![own],
-        None => columns.iter().map(|column| type_of(table.rel, column)).collect(),
+        None => columns.iter().map(|column| column_type(table.rel, column)).collect(),
     };
     if types.len() != printed.len() {
         return Err(Report::new(
@@ -173,7 +173,7 @@ unsafe fn type_of_argument(
     call: pg_sys::FunctionCallInfo,
     at: usize,
 ) -> Result<pg_sys::Oid, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `call` and its `flinfo` come from the function manager and are valid during the call.
     match unsafe { pg_sys::get_fn_expr_argtype((*call).flinfo, at as i32) } {
         pg_sys::InvalidOid => Err(Report::new(
             PgSqlErrorCode::ERRCODE_INDETERMINATE_DATATYPE,
@@ -185,7 +185,7 @@ unsafe fn type_of_argument(
 
 /// A value as its type prints it: it is read as the column's type.
 unsafe fn print(type_oid: pg_sys::Oid, value: pg_sys::Datum) -> Result<String, Report> {
-    // SAFETY: the caller's; an output function of the value's own type.
+    // SAFETY: `value` is a non-null value of `type_oid`, whose output function returns a C string.
     unsafe {
         let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
         pg_sys::getTypeOutputInfo(type_oid, &mut output, &mut is_varlena);
@@ -193,18 +193,12 @@ unsafe fn print(type_oid: pg_sys::Oid, value: pg_sys::Datum) -> Result<String, R
     }
 }
 
-fn type_of(rel: pg_sys::Oid, column: &str) -> pg_sys::Oid {
-    let column = CString::new(column).unwrap_or_default();
-    // SAFETY: syscache look-ups.
-    unsafe { pg_sys::get_atttype(rel, pg_sys::get_attnum(rel, column.as_ptr())) }
-}
-
 /// The one value of a query, in the memory of the caller.
 unsafe fn one_value(query: &str) -> Result<Option<pg_sys::Datum>, Report> {
     let query = CString::new(query).unwrap_or_default();
     // Casts to the column's type run as the user: only the catalogues are ours,
     // and everybody may read those.
-    // SAFETY: guarded calls in the order that SPI asks for.
+    // SAFETY: the calls follow the order that SPI requires.
     unsafe {
         pg_sys::SPI_connect();
         let done = pg_sys::SPI_execute(query.as_ptr(), true, 1);

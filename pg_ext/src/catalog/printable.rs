@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 
 use super::queries;
 
-/// Refuses a table that has one in a constraint, default, index, policy or trigger.
+/// Refuses a table with a misprinted expression in a constraint, default, index, policy or trigger.
 #[allow(unsafe_code)]
 pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
     // SAFETY: stored expressions are analysed.
@@ -25,7 +25,7 @@ fn view_definition(view: Oid) -> Option<String> {
     queries::select_one("SELECT pg_catalog.pg_get_viewdef($1)", &[view.into()]).or_raise()
 }
 
-/// Refuses views whose queries or rules have one.
+/// Refuses views with a misprinted expression in their queries or rules.
 #[allow(unsafe_code)]
 pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
     views.into_iter().try_for_each(|view| {
@@ -47,12 +47,13 @@ pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
     })
 }
 
-/// Gives the outputs of a view's query the names that they are printed with: the view's, in every branch of a set operation.
+/// Gives the outputs of a view's query the names that they are printed with: the view's, in every branch of a set
+/// operation.
 ///
 /// SAFETY: `query` is analysed and the caller's own copy.
 #[allow(unsafe_code)]
 unsafe fn name_outputs(query: *mut pg_sys::Query, view: Oid) {
-    // SAFETY: the subqueries of a set operation are its branches; the guarded look-up gives a name or null.
+    // SAFETY: the subqueries of a set operation are its branches; the guarded lookup gives a name or null.
     unsafe {
         if !(*query).setOperations.is_null() {
             let branches = cells::<pg_sys::RangeTblEntry>((*query).rtable).map(|it| (*it).subquery);
@@ -88,7 +89,7 @@ pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut Node>, Report> {
     Ok(trees.into_iter().flatten().flatten().map(read).collect())
 }
 
-/// Refuses an expression that contains one.
+/// Refuses an expression of which PostgreSQL would print a part with another meaning.
 ///
 /// # Safety
 /// `expression` is valid and analysed.

@@ -1,4 +1,4 @@
-//! Queries of ours over the catalogues, each planned once in a backend.
+//! The extension's queries of the catalogues, each planned once in a backend.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -6,23 +6,24 @@ use std::collections::HashMap;
 use std::ffi::CString;
 
 use pg::Report;
+use pg::rows::TextRow;
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
-use super::latest::collect;
+use super::latest::{spi_failed, text_rows};
 use super::user_switch::ActingAs;
 
 thread_local! {
     static PLANS: RefCell<HashMap<&'static str, pg_sys::SPIPlanPtr>> = RefCell::default();
 }
 
-/// The first value of the first row, read with all rights.
+/// The first value of a query's first row, read as the owner of the catalogues.
 pub fn look_up<T: FromDatum>(
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
 ) -> Result<Option<T>, Report> {
     run(query, arguments, None, |table| {
-        // SAFETY: the caller's rows; a value is copied into a Rust one while SPI still has it.
+        // SAFETY: `run` passes a result that SPI still holds, and the value is copied before SPI frees it.
         unsafe {
             let row = table.filter(|table| table.numvals > 0).map(|table| (table, *table.vals))?;
             let mut is_null = true;
@@ -32,8 +33,8 @@ pub fn look_up<T: FromDatum>(
     })
 }
 
-/// The first value of a query that is planned for this call and runs with the current user's rights.
-/// Unlike `Spi::get_one` it assigns no transaction id, for which moves would wait.
+/// The first value of a query that is planned for this call and runs with the current user's privileges. Unlike
+/// `Spi::get_one` it assigns no transaction id, for which moves would wait.
 pub fn select_one<T: FromDatum + IntoDatum>(
     query: &str,
     arguments: &[DatumWithOid<'_>],
@@ -41,7 +42,7 @@ pub fn select_one<T: FromDatum + IntoDatum>(
     Ok(Spi::connect(|client| client.select(query, None, arguments)?.first().get_one())?)
 }
 
-/// A change of our catalogues.
+/// Runs a statement that changes the catalogues, as their owner.
 pub fn write(query: &'static str, arguments: &[DatumWithOid<'_>]) -> Result<(), Report> {
     run(query, arguments, None, |_| ())
 }
@@ -52,10 +53,10 @@ pub fn read_latest(
     source: pg_sys::Oid,
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
-) -> Result<Vec<Vec<Option<String>>>, Report> {
-    // SAFETY: a guarded call, whose result is copied at once.
+) -> Result<Vec<TextRow>, Report> {
+    // SAFETY: the function takes any OID, and the snapshot that it returns is copied at once.
     let snapshot = || unsafe { pg_sys::GetCatalogSnapshot(source) };
-    // SAFETY: guarded calls. An error ends the (sub)transaction, which pops what is pushed here.
+    // SAFETY: the push is paired with a pop. An error ends the (sub)transaction, which pops the snapshot, too.
     unsafe {
         if pg_sys::ActiveSnapshotSet() {
             return read_with(&snapshot, query, arguments);
@@ -73,10 +74,10 @@ pub fn read_with(
     snapshot: &dyn Fn() -> pg_sys::Snapshot,
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
-) -> Result<Vec<Vec<Option<String>>>, Report> {
+) -> Result<Vec<TextRow>, Report> {
     run(query, arguments, Some(snapshot), |table| {
-        // SAFETY: SPI still holds them.
-        table.map(|table| unsafe { collect(table) }).unwrap_or_default()
+        // SAFETY: SPI holds the result until this closure has returned.
+        table.map(|table| unsafe { text_rows(table) }).unwrap_or_default()
     })
 }
 
@@ -96,12 +97,11 @@ fn run<R>(
         .collect();
     let nulls: Vec<_> =
         arguments.iter().map(|it| if it.datum().is_some() { b' ' } else { b'n' } as _).collect();
-    // SAFETY: guarded calls in the order that SPI asks for; an error on the way unwinds, and the
-    // transaction's end cleans SPI up. There are as many values as the plan has parameters, which
-    // have the types of these arguments.
+    // SAFETY: the calls follow the order that SPI requires; an error on the way unwinds, and the transaction's end
+    // cleans SPI up. There are as many values as the plan has parameters, which have the types of these arguments.
     unsafe {
         if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
-            return Err(failed("SPI_connect"));
+            return Err(spi_failed("SPI_connect"));
         }
         let plan = plan(query, arguments)?;
         let is_read_only = snapshot.is_some();
@@ -122,7 +122,7 @@ fn run<R>(
             0,
         );
         if done < 0 {
-            return Err(failed("SPI_execute"));
+            return Err(spi_failed("SPI_execute"));
         }
         let taken = take(pg_sys::SPI_tuptable.as_ref());
         pg_sys::SPI_finish();
@@ -130,7 +130,7 @@ fn run<R>(
     }
 }
 
-/// Made for whatever values there will be.
+/// The cached generic plan of a query, prepared at its first use.
 ///
 /// SAFETY: SPI is connected.
 unsafe fn plan(
@@ -140,22 +140,18 @@ unsafe fn plan(
     if let Some(plan) = PLANS.with_borrow(|plans| plans.get(query).copied()) {
         return Ok(plan);
     }
-    let text = CString::new(query).map_err(|_| failed("The query"))?;
+    let text = CString::new(query).map_err(|_| spi_failed("The query"))?;
     let mut types: Vec<_> = arguments.iter().map(DatumWithOid::oid).collect();
-    // SAFETY: the caller's; a plan that is kept lives as long as the backend.
+    // SAFETY: SPI is connected, and `types` has `number` elements. A kept plan lives as long as the backend.
     let plan = unsafe {
         let options = pg_sys::CURSOR_OPT_GENERIC_PLAN as i32;
         let number = types.len() as i32;
         let plan = pg_sys::SPI_prepare_cursor(text.as_ptr(), number, types.as_mut_ptr(), options);
         if plan.is_null() || pg_sys::SPI_keepplan(plan) != 0 {
-            return Err(failed("SPI_prepare"));
+            return Err(spi_failed("SPI_prepare"));
         }
         plan
     };
     PLANS.with_borrow_mut(|plans| plans.insert(query, plan));
     Ok(plan)
-}
-
-fn failed(what: &str) -> Report {
-    Report::internal("could not read the shardman catalogs").detail(format!("{what} failed."))
 }

@@ -1,7 +1,7 @@
-//! What is known of second levels on this node.
+//! This node's catalogue of second levels: the ranges into which the partitions of a sharded table are divided.
 
 use std::cmp::Ordering;
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 
 use cluster::TableId;
 use cluster::sharding::{Retention, SecondLevel, Subpart};
@@ -9,6 +9,7 @@ use cluster::sql_text::literal;
 use fdw::TransmissionModes;
 use pg::Report;
 use pg::relation::printed_name;
+use pg::rows::Required;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
@@ -71,7 +72,7 @@ pub fn renaming_bound(table: TableId, old: &str, new: &str) -> [String; 2] {
     })
 }
 
-/// Enters the second level of a table that is registered as `rel`.
+/// Records the second level of a table that is registered as `rel`.
 pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
     queries::write(
         "INSERT INTO shardman.second_level (table_id, attnum)
@@ -83,7 +84,7 @@ pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result
     level.subparts.iter().try_for_each(|subpart| enter(table, subpart))
 }
 
-/// Enters a range, or how it is from now on.
+/// Records a new range, or the new bounds and state of an existing one.
 pub fn enter(table: TableId, subpart: &Subpart) -> Result<(), Report> {
     queries::write(
         "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name) VALUES ($1, $2, $3, $4, $5, $6)
@@ -95,12 +96,12 @@ pub fn enter(table: TableId, subpart: &Subpart) -> Result<(), Report> {
             subpart.range.lower.clone().into(),
             subpart.range.upper.clone().into(),
             subpart.is_detached.into(),
-subpart.name.clone().into(),
+            subpart.name.clone().into(),
         ],
     )
 }
 
-/// Notes that a range is no part of the table.
+/// Records that a range is detached from its table.
 pub fn detach(table: TableId, number: u32) -> Result<(), Report> {
     queries::write(
         "UPDATE shardman.subpart SET is_detached = true
@@ -109,7 +110,7 @@ pub fn detach(table: TableId, number: u32) -> Result<(), Report> {
     )
 }
 
-/// Enters by which rule ranges come and go.
+/// Records the retention rule by which a table's ranges are created and dropped.
 pub fn retain(table: TableId, retention: Option<&Retention>) -> Result<(), Report> {
     queries::write(
         "UPDATE shardman.second_level
@@ -124,7 +125,7 @@ pub fn retain(table: TableId, retention: Option<&Retention>) -> Result<(), Repor
     )
 }
 
-/// Forgets a range.
+/// Removes a range from the catalogue.
 pub fn remove(table: TableId, number: u32) -> Result<(), Report> {
     queries::write(
         "DELETE FROM shardman.subpart
@@ -133,7 +134,7 @@ pub fn remove(table: TableId, number: u32) -> Result<(), Report> {
     )
 }
 
-/// Forgets all of a table that is gone.
+/// Removes the second level of a dropped table from the catalogue, and drops its detached ranges.
 pub fn forget(table: TableId) -> Result<(), Report> {
     if !is_upgraded() {
         return Ok(());
@@ -170,7 +171,7 @@ pub fn align_owners() -> Result<(), Report> {
     )
 }
 
-/// They do not go with the table by themselves.
+/// Drops a table's detached ranges, which DROP TABLE does not reach.
 fn drop_detached(table: i64) -> Result<(), Report> {
     let is_detached = queries::look_up::<bool>(
         "SELECT true FROM shardman.subpart WHERE table_id OPERATOR(pg_catalog.=) $1 AND is_detached LIMIT 1",
@@ -203,7 +204,7 @@ pub struct RangeColumn {
 #[allow(unsafe_code)]
 pub unsafe fn print(kind: pg_sys::Oid, value: pg_sys::Datum) -> String {
     let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-    // SAFETY: guarded calls of the type's own function.
+    // SAFETY: `value` is of type `kind`, whose output function returns a C string.
     unsafe {
         pg_sys::getTypeOutputInfo(kind, &mut output, &mut is_varlena);
         let modes = TransmissionModes::enter(None);
@@ -228,7 +229,7 @@ impl RangeColumn {
             collation: pg_sys::InvalidOid,
             compare: pg_sys::InvalidOid,
         };
-        // SAFETY: syscache look-ups by a NUL-terminated name; the type's entry is cached for good.
+        // SAFETY: syscache lookups by a NUL-terminated name; the type's entry is cached for good.
         unsafe {
             let number = pg_sys::get_attnum(rel, c_name.as_ptr());
             if number <= 0 {
@@ -257,7 +258,7 @@ impl RangeColumn {
         Ok(column)
     }
 
-    /// As every session reads it.
+    /// Converts a value's text to the form that every session reads alike.
     pub fn printed(&self, value: &str) -> Result<String, Report> {
         // Casts between text and a user's type may be a user's functions.
         if fdw::base_type(self.type_oid, -1).0.to_u32() >= pg_sys::FirstNormalObjectId {
@@ -267,21 +268,20 @@ impl RangeColumn {
         // SAFETY: a palloc'd, qualified name of a type that exists.
         let type_name = unsafe {
             let flags = pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY;
-            let name = pg_sys::format_type_extended(self.type_oid, self.typmod, flags as u16);
-            CStr::from_ptr(name).to_string_lossy().into_owned()
+            text_of(pg_sys::format_type_extended(self.type_oid, self.typmod, flags as u16))
         };
         let printed = Spi::get_one_with_args::<String>(
             &format!("SELECT shardman.print_bound(CAST($1 AS {type_name}))"),
             &[value.into()],
         )?;
-        Ok(printed.unwrap_or_default())
+        printed.required("the text of a bound")
     }
 
     /// The value of a text, by the type's input function.
     fn read(&self, value: &str) -> pg_sys::Datum {
         let (mut input, mut parameter) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
         let value = CString::new(value).unwrap_or_default();
-        // SAFETY: guarded calls on a copy of the C string.
+        // SAFETY: the input function gets a copy of a valid C string, which it may change.
         unsafe {
             pg_sys::getTypeInputInfo(self.type_oid, &mut input, &mut parameter);
             pg_sys::OidInputFunctionCall(

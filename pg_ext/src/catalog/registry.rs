@@ -1,8 +1,7 @@
 //! The shard map and the members, cached in the backend.
 //!
-//! Loaded by one look at each catalogue, dropped when any of them changes
-//! (relcache invalidation, which the writer must send). Of the shard map,
-//! which may be large, only groups are read that are new, until a partition moves.
+//! Loaded by one read of each catalogue, dropped when any of them changes (relcache invalidation, which the writer must
+//! send). Of the shard map, which may be large, only groups are read that are new, until a partition moves.
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
@@ -20,67 +19,67 @@ use pgrx::prelude::*;
 use super::queries::read_latest;
 use super::{database, find_catalog};
 
-/// What is invalidated when tables are written. Not the catalogue itself, but its index: the plans
-/// that read the catalogue stay as they are.
+/// The relation that is invalidated when the catalogues of tables are written. It is an index, so that plans that read
+/// the catalogue itself stay valid.
 pub const TABLES_SIGNAL: &CStr = c"sharded_table_pkey";
-/// The same when partitions have moved.
+/// The relation that is invalidated when partitions have moved.
 pub const MOVES_SIGNAL: &CStr = c"placement_pkey";
 
 /// A row of `shardman.sharded_table`.
 #[derive(Clone, Debug)]
 pub struct ShardedTable {
-    /// The same on every node.
+    /// The table's id, the same on every node.
     pub table_id: TableId,
     /// The parent's OID on this node.
     pub rel: pg_sys::Oid,
     /// Its colocation group.
     pub group_id: TableId,
-    /// In order.
+    /// The distribution columns, in order.
     pub distribution_columns: Vec<String>,
-    /// Storage parameters of real leaves, as elements of a WITH list.
+    /// Storage parameters of local partitions, as elements of a WITH list.
     pub leaf_options: Vec<String>,
 }
 
 /// A row of `shardman.replicated_table`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicatedTable {
-    /// The same on every node.
+    /// The table's id, the same on every node.
     pub table_id: TableId,
     /// OID on this node.
     pub rel: pg_sys::Oid,
-    /// What carries its changes; triggers, if it has none.
+    /// The log that carries the table's changes; `None` if triggers do.
     pub log: Option<RowLogId>,
-    /// Of a table with a log: the last change of the schema that changed it.
+    /// For a table with a log, the token of the last schema change that altered it.
     pub shape: TokenId,
 }
 
 /// A row of `shardman.node`.
 #[derive(Clone, Debug)]
 pub struct Member {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// `host`, `port`, `dbname`.
     pub connstr: String,
-    /// Of its data directory.
+    /// The system identifier of the node's data directory.
     pub system_identifier: SystemIdentifier,
-    /// Whether it holds the schema.
+    /// Whether the node is active, and so holds the schema.
     pub is_active: bool,
-    /// Whether a majority cannot reach it, or it has not caught up since.
+    /// Whether a majority cannot reach the node, or it has not caught up since.
     pub is_down: bool,
-    /// Whether it votes only, and holds nothing.
+    /// Whether the node only votes, and holds no tables.
     pub is_witness: bool,
 }
 
 /// A row of `shardman.managed_sequence`.
 #[derive(Clone, Debug)]
 pub struct ManagedSequence {
-    /// Its life, the same on every node.
+    /// The sequence's generation, the same on every node.
     pub id: SequenceId,
     /// OID on this node.
     pub rel: pg_sys::Oid,
-    /// The first value of this life.
+    /// The first value of this generation.
     pub first: i64,
     /// Values that a node takes at a time.
     pub block_size: u32,
@@ -89,24 +88,24 @@ pub struct ManagedSequence {
 /// Where the partitions of a colocation group are.
 #[derive(Debug)]
 struct Group {
-    /// By partition number.
+    /// The node of each partition, by partition number.
     nodes: Vec<NodeId>,
-    /// The transactions of this node that have moved some.
+    /// The transactions of this node that have moved partitions of the group.
     moved_by: Vec<u64>,
 }
 
-/// What stays known of the shard map when the rest is dropped.
+/// The part of the shard map that stays cached when the registry is dropped.
 #[derive(Default)]
-struct Kept {
+struct CachedShardMap {
     groups: HashMap<TableId, Rc<Group>>,
-    /// Of [`MOVES`], when they were read.
+    /// The value of [`MOVES`] when the groups were read.
     moves: u64,
 }
 
 /// Everything this backend needs to know of the cluster to plan a statement.
 #[derive(Clone, Debug, Default)]
 pub struct Registry {
-    /// Of the groups of which single partitions were split or merged.
+    /// The bounds of the groups in which single partitions were split or merged.
     bounds: HashMap<TableId, Vec<Bound>>,
     tables: Vec<ShardedTable>,
     by_rel: HashMap<pg_sys::Oid, usize>,
@@ -114,19 +113,19 @@ pub struct Registry {
     groups: HashMap<TableId, Rc<Group>>,
     /// Groups of which partitions have moved, by what transaction of this node.
     moved: Vec<(TableId, u64)>,
-    /// The same for tables that are not sharded and have taken the place of another one.
+    /// Unsharded tables that have replaced another one, each with the transaction of this node that did it.
     switched: HashMap<pg_sys::Oid, u64>,
-    /// The last of those transactions.
+    /// The latest transaction in `moved` and `switched`.
     last_move: Option<u64>,
     members: Vec<Member>,
     epoch: u64,
     sequences: HashMap<pg_sys::Oid, ManagedSequence>,
     replicated: HashMap<pg_sys::Oid, ReplicatedTable>,
     has_row_logs: bool,
-    /// Foreign leaves that have been asked about: asking takes several look-ups
-    /// by name. Renamed they are never, and gone only with their table's row.
+    /// The cached nodes of remote partitions, since finding one takes several lookups by name. A remote partition is
+    /// never renamed, and disappears only with its table's row.
     foreign_leaves: RefCell<HashMap<pg_sys::Oid, NodeId>>,
-    /// Generations of endpoints that have been asked about.
+    /// The cached generations of the members' endpoints.
     generations: RefCell<HashMap<NodeId, u64>>,
 }
 
@@ -156,12 +155,12 @@ impl Registry {
         self.replicated.values().find(|table| table.table_id == id).copied()
     }
 
-    /// The same if triggers carry its changes.
+    /// The replicated table of this OID, if triggers carry its changes.
     pub fn triggered_of(&self, rel: pg_sys::Oid) -> Option<ReplicatedTable> {
         self.replicated_of(rel).filter(|table| table.log.is_none())
     }
 
-    /// The same if a log carries its changes.
+    /// The replicated table of this OID and its log, if a log carries its changes.
     pub fn logged_of(&self, rel: pg_sys::Oid) -> Option<(ReplicatedTable, RowLogId)> {
         let table = self.replicated_of(rel)?;
         Some((table, table.log?))
@@ -225,22 +224,22 @@ impl Registry {
         self.switched.get(&rel).copied()
     }
 
-    /// The node of a foreign leaf, if it was noted.
+    /// The node of a remote partition, if it is cached.
     pub fn foreign_leaf(&self, leaf: pg_sys::Oid) -> Option<NodeId> {
         self.foreign_leaves.borrow().get(&leaf).copied()
     }
 
-    /// Notes the node of a foreign leaf as long as nothing changes.
+    /// Caches the node of a remote partition until the registry is dropped.
     pub fn note_foreign_leaf(&self, leaf: pg_sys::Oid, node: NodeId) {
         self.foreign_leaves.borrow_mut().insert(leaf, node);
     }
 
-    /// The generation of a member's endpoint, if it was noted.
+    /// The generation of a member's endpoint, if it is cached.
     pub fn generation(&self, node: NodeId) -> Option<u64> {
         self.generations.borrow().get(&node).copied()
     }
 
-    /// Notes it as long as nothing changes.
+    /// Caches the generation of a member's endpoint until the registry is dropped.
     pub fn note_generation(&self, node: NodeId, generation: u64) {
         self.generations.borrow_mut().insert(node, generation);
     }
@@ -274,12 +273,12 @@ impl Registry {
         &self.members
     }
 
-    /// How often the set of active nodes had changed when the members were such.
+    /// How often the set of active nodes had changed when the members were read.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// One member.
+    /// The member with this id.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
@@ -289,11 +288,11 @@ thread_local! {
     static LOADED: RefCell<Option<Rc<Registry>>> = const { RefCell::new(None) };
     /// OIDs of what is invalidated when the registry's catalogues change.
     static SOURCES: Cell<[pg_sys::Oid; 4]> = const { Cell::new([pg_sys::InvalidOid; 4]) };
-    /// How often they have changed, as far as this backend has heard.
+    /// How many invalidations of [`SOURCES`] this backend has received.
     static CHANGES: Cell<u64> = const { Cell::new(0) };
-    /// How often partitions of groups that there are have moved, likewise.
+    /// How often this backend has learned that partitions of existing groups have moved.
     static MOVES: Cell<u64> = const { Cell::new(0) };
-    static KEPT: RefCell<Kept> = RefCell::default();
+    static SHARD_MAP: RefCell<CachedShardMap> = RefCell::default();
     /// The last transaction of this backend that has written what the registry is loaded from.
     static WRITTEN_IN: Cell<pg_sys::LocalTransactionId> = const { Cell::new(0) };
 }
@@ -304,18 +303,18 @@ pub fn init() {
     unsafe { pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0)) }
 }
 
-/// Notes that the running transaction writes the catalogues: what is new in them then may be
-/// rolled back, and its ids given again.
+/// Records that the running transaction writes the catalogues: what is new in them then may be rolled back, and its ids
+/// given again.
 pub fn note_written() {
     WRITTEN_IN.set(compat::local_transaction_id());
 }
 
-/// Drops the cache by hand.
+/// Drops the cached registry without waiting for an invalidation.
 pub fn forget_registry() {
     LOADED.with(|loaded| loaded.try_borrow_mut().ok().and_then(|mut slot| slot.take()));
 }
 
-/// The same with the shard map, which is otherwise kept until a move is announced.
+/// Drops the cached registry and also the shard map, which is otherwise kept until a move is announced.
 pub fn forget_shard_map() {
     MOVES.set(MOVES.get().wrapping_add(1));
     forget_registry();
@@ -340,9 +339,8 @@ pub fn registry() -> Result<Rc<Registry>, Report> {
         return Ok(loaded);
     }
     let Some(sources) = sources() else { return Ok(Rc::default()) };
-    // Known before the read, which takes locks and so hears of changes: one that came
-    // behind a table's turn is not in what was read, and nobody would tell of it again.
-    // Then this is used once only.
+    // Set before the read, which takes locks and so accepts invalidations. A change that arrives after its catalogue
+    // was read is missing from the result and is not announced again, so such a result is not cached.
     SOURCES.set(sources);
     let changes = CHANGES.get();
     let loaded = Rc::new(load(sources)?);
@@ -352,7 +350,7 @@ pub fn registry() -> Result<Rc<Registry>, Report> {
     Ok(loaded)
 }
 
-/// The same if it need not be read for that.
+/// The registry, if it is cached.
 pub fn loaded_registry() -> Option<Rc<Registry>> {
     LOADED.with(|loaded| loaded.borrow().clone())
 }
@@ -470,7 +468,7 @@ fn read_groups(
     tables: &[ShardedTable],
 ) -> Result<HashMap<TableId, Rc<Group>>, Report> {
     let moves = MOVES.get();
-    let kept = KEPT.take();
+    let kept = SHARD_MAP.take();
     let kept = if kept.moves == moves { kept.groups } else { HashMap::new() };
     let mut groups: HashMap<TableId, Rc<Group>> = HashMap::new();
     let mut new = Vec::new();
@@ -501,7 +499,10 @@ fn read_groups(
     }
     let is_committed = WRITTEN_IN.get() != compat::local_transaction_id();
     if MOVES.get() == moves {
-        KEPT.set(Kept { groups: if is_committed { groups.clone() } else { known }, moves });
+        SHARD_MAP.set(CachedShardMap {
+            groups: if is_committed { groups.clone() } else { known },
+            moves,
+        });
     }
     Ok(groups)
 }

@@ -1,29 +1,22 @@
-//! OIDs of our own catalogues, and names of relations.
+//! Finds the extension's catalogues and other relations by name, and reports those that are missing.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
 
 use cluster::TableId;
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, TableDefinition};
-use pg::Report;
 use pg::relation::printed_name;
-use pg::strings::text_of;
+use pg::{Report, syscache, transaction};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
 /// The table `shardman.<name>`; `None` before CREATE EXTENSION. Must be called
 /// in a transaction.
 pub fn find_catalog(name: &CStr) -> Option<pg_sys::Oid> {
-    // SAFETY: syscache look-ups by NUL-terminated names; without the schema the
-    // second finds nothing.
-    let table = unsafe {
-        let namespace = pg_sys::get_namespace_oid(c"shardman".as_ptr(), true);
-        pg_sys::get_relname_relid(name.as_ptr(), namespace)
-    };
-    (table != pg_sys::InvalidOid).then_some(table)
+    find_by_c_names(c"shardman", name)
 }
 
-/// The same where the extension must exist.
+/// The table `shardman.<name>`; an error if it does not exist.
 pub fn catalog(name: &CStr) -> Result<pg_sys::Oid, Report> {
     find_catalog(name).ok_or_else(|| {
         let name = name.to_string_lossy();
@@ -34,25 +27,39 @@ pub fn catalog(name: &CStr) -> Result<pg_sys::Oid, Report> {
     })
 }
 
-/// The parent, or the replicated table itself, which exists.
-pub fn parent_of_definition(definition: &TableDefinition) -> Result<pg_sys::Oid, Report> {
-    let (schema, name) = (CString::new(&*definition.schema), CString::new(&*definition.name));
-    let rel = match (&schema, &name) {
-        // SAFETY: syscache look-ups by NUL-terminated names.
-        (Ok(schema), Ok(name)) => unsafe {
-            let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
-            pg_sys::get_relname_relid(name.as_ptr(), namespace)
-        },
-        _ => pg_sys::InvalidOid,
+/// The relation of this name, if there is one.
+pub fn find_by_name(schema: &str, name: &str) -> Option<Oid> {
+    find_by_c_names(&CString::new(schema).ok()?, &CString::new(name).ok()?)
+}
+
+fn find_by_c_names(schema: &CStr, name: &CStr) -> Option<Oid> {
+    // SAFETY: both names are C strings. Without the schema, the second lookup finds nothing.
+    let rel = unsafe {
+        let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
+        pg_sys::get_relname_relid(name.as_ptr(), namespace)
     };
-    if rel == pg_sys::InvalidOid {
+    (rel != pg_sys::InvalidOid).then_some(rel)
+}
+
+/// The table of this name; an error if it does not exist.
+pub fn find_relation(schema: &str, table: &str) -> Result<Oid, Report> {
+    find_by_name(schema, table).ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            format!("relation \"{schema}.{table}\" does not exist"),
+        )
+    })
+}
+
+/// The parent or the replicated table that a definition describes; an error if it does not exist.
+pub fn parent_of_definition(definition: &TableDefinition) -> Result<pg_sys::Oid, Report> {
+    find_by_name(&definition.schema, &definition.name).ok_or_else(|| {
         let name = definition.qualified_name();
-        return Err(Report::new(
+        Report::new(
             PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
             format!("relation {name} does not exist"),
-        ));
-    }
-    Ok(rel)
+        )
+    })
 }
 
 /// The error of a statement that was prepared for something else than it has found after a wait.
@@ -70,10 +77,7 @@ pub fn changed_concurrently(rel: Oid) -> Report {
 
 /// Whether a relation lies in a schema of leaves.
 pub fn is_leaf_schema(rel: pg_sys::Oid) -> bool {
-    is_leaf_namespace(unsafe {
-        // SAFETY: a syscache look-up.
-        pg_sys::get_rel_namespace(rel)
-    })
+    is_leaf_namespace(syscache::schema_of(rel))
 }
 
 /// Whether a namespace is one of those that hold leaves.
@@ -81,26 +85,21 @@ pub fn is_leaf_namespace(namespace: pg_sys::Oid) -> bool {
     if namespace == pg_sys::InvalidOid {
         return false;
     }
-    // SAFETY: syscache look-ups; the name is palloc'd or null.
-    let name = unsafe { text_of(pg_sys::get_namespace_name(namespace)) };
+    let name = syscache::schema_name(namespace);
     [LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA].contains(&name.as_str())
 }
 
-/// The table of this name.
-pub fn find_relation(schema: &str, table: &str) -> Result<pg_sys::Oid, Report> {
-    let c_name = |name: &str| CString::new(name).unwrap_or_default();
-    // SAFETY: syscache look-ups by NUL-terminated names.
-    let rel = unsafe {
-        let namespace = pg_sys::get_namespace_oid(c_name(schema).as_ptr(), true);
-        pg_sys::get_relname_relid(c_name(table).as_ptr(), namespace)
-    };
-    if rel == pg_sys::InvalidOid {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
-            format!("relation \"{schema}.{table}\" does not exist"),
-        ));
-    }
-    Ok(rel)
+/// The type of a column; invalid if there is no such column.
+pub fn column_type(rel: Oid, column: &str) -> Oid {
+    let name = CString::new(column).unwrap_or_default();
+    // SAFETY: `name` is a C string, and the lookups take any OID and column number.
+    unsafe { pg_sys::get_atttype(rel, pg_sys::get_attnum(rel, name.as_ptr())) }
+}
+
+/// Invalidates a relation's cache entry after a direct write to the catalogues, and makes the write visible.
+pub fn refresh_relation(rel: Oid) {
+    syscache::invalidate_relation(rel);
+    transaction::next_command();
 }
 
 /// The error for a table that another node means and this one lacks.

@@ -4,8 +4,7 @@
 use cluster::SequenceId;
 use cluster::metadata::SequenceBounds;
 use cluster::sharding::SequenceDefinition;
-use pg::syscache;
-use pg::{Report, relation};
+use pg::{Report, relation, rows, syscache};
 use pgrx::prelude::*;
 use serde::Deserialize;
 
@@ -30,14 +29,14 @@ fn describe(rel: pg_sys::Oid) -> Result<String, Report> {
         "SELECT shardman.describe_sequence($1)::pg_catalog.text",
         &[rel.into()],
     )?;
-    Ok(json.unwrap_or_default())
+    json.ok_or_else(|| unreadable("The sequence does not exist."))
 }
 
-fn unreadable(error: serde_json::Error) -> Report {
+fn unreadable(error: impl ToString) -> Report {
     Report::internal("could not read a sequence definition").detail(error.to_string())
 }
 
-/// A sequence that is managed.
+/// The definition of a managed sequence.
 pub fn definition_of_sequence(rel: pg_sys::Oid) -> Result<SequenceDefinition, Report> {
     with_grantors(rel, serde_json::from_str(&describe(rel)?).map_err(unreadable)?)
 }
@@ -50,8 +49,8 @@ fn with_grantors(
     Ok(definition)
 }
 
-/// A sequence of one node as it will be when it is managed: it goes on where it
-/// stands. The caller keeps others from drawing.
+/// The definition that a local sequence will have when it is managed: it continues at its current position. The caller
+/// prevents concurrent `nextval()`.
 pub fn future_definition_of_sequence(rel: pg_sys::Oid) -> Result<SequenceDefinition, Report> {
     let mut json: serde_json::Value = serde_json::from_str(&describe(rel)?).map_err(unreadable)?;
     let Described { start, increment, min, max, cycle, .. } =
@@ -88,9 +87,8 @@ pub fn owned_sequences(table: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
 pub fn standalone_sequences() -> Result<Vec<(String, SequenceDefinition)>, Report> {
     let found = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::connect(|client| -> Result<Vec<(String, pg_sys::Oid)>, Report> {
-            let rows = client.select(
-                "SELECT pg_catalog.pg_get_userbyid(c.relowner)::pg_catalog.text, m.rel
+        rows::select::<(String, pg_sys::Oid)>(
+            "SELECT pg_catalog.pg_get_userbyid(c.relowner)::pg_catalog.text, m.rel
                  FROM shardman.managed_sequence AS m
                       JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) m.rel
                  WHERE m.rel OPERATOR(pg_catalog.<>) ALL (ARRAY(
@@ -98,23 +96,13 @@ pub fn standalone_sequences() -> Result<Vec<(String, SequenceDefinition)>, Repor
                                     UNION ALL SELECT rel FROM shardman.replicated_table) AS t,
                                    shardman.owned_sequences(t.rel) AS s))
                  ORDER BY m.sequence_id",
-                None,
-                &[],
-            )?;
-            let pair = |row: pgrx::spi::SpiHeapTupleData<'_>| {
-                Ok((
-                    row.get::<String>(1)?.unwrap_or_default(),
-                    row.get::<pg_sys::Oid>(2)?.unwrap_or(pg_sys::InvalidOid),
-                ))
-            };
-            rows.map(pair).collect()
-        })?
+            &[],
+        )?
     };
     found.into_iter().map(|(owner, rel)| Ok((owner, definition_of_sequence(rel)?))).collect()
 }
 
-/// Enters a sequence of this node that is not managed yet, as a new one:
-/// returns its definition, or `None` if it is managed.
+/// Registers a local sequence as a new managed one. Returns its definition, or `None` if it was managed already.
 pub fn register_new(rel: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Report> {
     let described: Described = serde_json::from_str(&describe(rel)?).map_err(unreadable)?;
     if described.sequence_id.is_some() {
@@ -128,7 +116,7 @@ pub fn register_new(rel: pg_sys::Oid) -> Result<Option<SequenceDefinition>, Repo
     definition_of_sequence(rel).map(Some)
 }
 
-/// Enters a sequence, or what is new of it.
+/// Registers a managed sequence, or updates its entry.
 pub fn register_sequence(
     rel: pg_sys::Oid,
     id: SequenceId,
@@ -148,7 +136,7 @@ pub fn register_sequence(
          WHERE seqrelid OPERATOR(pg_catalog.=) $1 AND seqcache OPERATOR(pg_catalog.<>) 1",
         &[rel.into()],
     )?;
-    // Plans that draw from it by PostgreSQL's function alone are void.
+    // Plans that call only PostgreSQL's own `nextval()` for it are now invalid.
     syscache::invalidate_relation(rel);
     note_changed_tables()
 }
@@ -162,7 +150,7 @@ pub fn unregister_sequence(rel: pg_sys::Oid) -> Result<(), Report> {
     note_changed_tables()
 }
 
-/// A sequence's new life.
+/// Replaces generation `id` of a sequence with generation `new`.
 pub fn restart_sequence(
     id: SequenceId,
     new: SequenceId,
@@ -178,7 +166,7 @@ pub fn restart_sequence(
     }
 }
 
-/// The sequence of this node with this life.
+/// The sequence of this node whose current generation is `id`.
 pub fn sequence_with_id(id: SequenceId) -> Result<Option<pg_sys::Oid>, Report> {
     queries::look_up::<pg_sys::Oid>(
         "SELECT rel FROM shardman.managed_sequence WHERE sequence_id OPERATOR(pg_catalog.=) $1",
@@ -186,7 +174,7 @@ pub fn sequence_with_id(id: SequenceId) -> Result<Option<pg_sys::Oid>, Report> {
     )
 }
 
-/// Removes the entries of sequences that are gone, and returns their lives.
+/// Removes the entries of dropped sequences, and returns their generations.
 pub fn forget_dropped_sequences() -> Result<Vec<SequenceId>, Report> {
     let gone = queries::look_up::<Vec<i64>>(
         "WITH gone AS (
@@ -202,10 +190,10 @@ pub fn forget_dropped_sequences() -> Result<Vec<SequenceId>, Report> {
     Ok(gone.into_iter().map(|id| SequenceId(id as u64)).collect())
 }
 
-/// A new life: 63 random bits, so that it fits bigint.
+/// A new generation for a sequence: 63 random bits, so that it fits bigint.
 pub fn new_sequence_id() -> Result<SequenceId, Report> {
     let mut bytes = [0u8; 8];
-    // SAFETY: eight bytes of our own.
+    // SAFETY: `bytes` is valid for writes of its own length.
     let is_drawn = unsafe { pg_sys::pg_strong_random(bytes.as_mut_ptr().cast(), bytes.len()) };
     if !is_drawn {
         return Err(Report::internal("could not generate a random sequence id"));

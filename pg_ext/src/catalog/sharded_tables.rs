@@ -1,17 +1,17 @@
 //! Writing the shard map. Every write ends with the invalidation that makes
 //! all backends read it again.
-#![allow(unsafe_code)]
 
 use cluster::rebalance::Relocation;
 use cluster::row_log::TableLog;
 use cluster::sharding::TableDefinition;
 use cluster::{TableId, TokenId};
-use pg::Report;
-use pg::syscache;
+use pg::rows::Required;
+use pg::{Report, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use super::registry::{MOVES_SIGNAL, TABLES_SIGNAL};
+use super::relation::refresh_relation;
 use super::{queries, ranges};
 
 /// The next table id of the cluster. The caller holds the DDL lock, here and
@@ -23,10 +23,10 @@ pub fn next_table_id() -> Result<TableId, Report> {
 /// The last table id given, for a node that joins.
 pub fn last_table_id() -> Result<TableId, Report> {
     let last = queries::look_up::<i64>("SELECT last_table_id FROM shardman.ddl_state", &[])?;
-    Ok(TableId(last.unwrap_or_default() as u64))
+    Ok(TableId(last.required("the row of shardman.ddl_state")? as u64))
 }
 
-/// Takes note that ids up to `last` have been given.
+/// Records that table ids up to `last` have been assigned.
 pub fn note_table_id(last: TableId) -> Result<(), Report> {
     queries::write(
         "UPDATE shardman.ddl_state SET last_table_id = GREATEST(last_table_id, $1)",
@@ -34,8 +34,7 @@ pub fn note_table_id(last: TableId) -> Result<(), Report> {
     )
 }
 
-/// Enters a table that now exists as `rel` on this node, and its group's
-/// placement if the group is new.
+/// Records a table that now exists as `rel` on this node, and its group's placement if the group is new.
 pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<(), Report> {
     super::note_written();
     let number = |id: TableId| id.0 as i64;
@@ -72,7 +71,7 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
     invalidate()
 }
 
-/// Enters a replicated table that now exists as `rel` on this node.
+/// Records a replicated table that now exists as `rel` on this node.
 pub fn register_replicated(
     table: TableId,
     rel: pg_sys::Oid,
@@ -92,7 +91,7 @@ pub fn register_replicated(
     invalidate()
 }
 
-/// Notes that a change of the schema gives a table with a log another shape.
+/// Records that a change of the schema gives a table with a log another shape.
 pub fn note_shape(table: TableId, shape: TokenId) -> Result<(), Report> {
     queries::write(
         "UPDATE shardman.replicated_table SET shape = $2 WHERE table_id OPERATOR(pg_catalog.=) $1",
@@ -127,7 +126,7 @@ pub fn note_changed_tables() -> Result<(), Report> {
     invalidate()
 }
 
-/// The shard map after a move: the partition is on another node.
+/// Records in the shard map that a partition has moved to another node.
 pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
     let moved = queries::look_up::<bool>(
         "WITH moved AS (
@@ -157,7 +156,7 @@ pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
     note_changed_placement()
 }
 
-/// The same of the shard map, where groups that there are have changed.
+/// Makes all backends read the shard map again, after the placement of an existing group has changed.
 pub fn note_changed_placement() -> Result<(), Report> {
     let placement = super::catalog(MOVES_SIGNAL)?;
     syscache::invalidate_relation(placement);
@@ -166,12 +165,7 @@ pub fn note_changed_placement() -> Result<(), Report> {
 
 fn invalidate() -> Result<(), Report> {
     super::note_written();
-    let table = super::catalog(TABLES_SIGNAL)?;
-    // SAFETY: the index exists.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(table);
-        pg_sys::CommandCounterIncrement();
-    }
+    refresh_relation(super::catalog(TABLES_SIGNAL)?);
     super::forget_registry();
     Ok(())
 }

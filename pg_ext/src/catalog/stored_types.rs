@@ -5,7 +5,8 @@ use pgrx::pg_sys;
 
 use super::{queries, registry};
 
-/// The managed tables that store values of some scalar types, at any depth. It opens none of them, which could wait for a lock.
+/// The managed tables that store values of some scalar types, at any depth. It opens none of them, which could wait for
+/// a lock.
 pub fn tables_storing(is_wanted: &dyn Fn(pg_sys::Oid) -> bool) -> Result<Vec<pg_sys::Oid>, Report> {
     let columns = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT pg_catalog.array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_catalog.pg_attribute

@@ -27,7 +27,7 @@ struct Described {
     columns: Option<Vec<ColumnDefinition>>,
     constraints: Vec<ConstraintDefinition>,
     indexes: Vec<String>,
-    /// Those of an unfinished statement may not be managed yet.
+    /// The table's sequences. Those of an unfinished statement may not be managed yet.
     sequences: Vec<serde_json::Value>,
     /// Columns whose default draws from a sequence of one node alone.
     local_sequence_columns: Vec<String>,
@@ -70,7 +70,7 @@ pub fn read_definition(
         leaf_name: leaf_name.unwrap_or_else(|| described.name.clone()),
         name: described.name,
         columns,
-        sequences: managed_among(described.sequences),
+        sequences: managed_among(described.sequences)?,
         constraints: described.constraints,
         foreign_keys: described.foreign_keys,
         indexes: described.indexes,
@@ -103,7 +103,7 @@ pub fn definition_of(table: &ShardedTable) -> Result<TableDefinition, Report> {
     Ok(TableDefinition { second_level: ranges::of(table.table_id)?, ..definition })
 }
 
-/// The same of a replicated table.
+/// The definition of a replicated table.
 pub fn definition_of_replicated(table: ReplicatedTable) -> Result<TableDefinition, Report> {
     let storage = describe(table.rel)?.storage;
     let (id, no_columns, no_placement) = (table.table_id, Vec::new(), Vec::new());
@@ -132,18 +132,21 @@ fn describe(rel: pg_sys::Oid) -> Result<Described, Report> {
     let json = queries::look_up::<String>(
         "SELECT shardman.describe_table($1)::pg_catalog.text",
         &[rel.into()],
-    )?;
-    json.as_deref().map_or(Ok(()), check_literals)?;
-    serde_json::from_str(&json.unwrap_or_default()).map_err(|error| {
-        Report::internal("could not read a table definition").detail(error.to_string())
-    })
+    )?
+    .ok_or_else(|| unreadable("The table does not exist."))?;
+    check_literals(&json)?;
+    serde_json::from_str(&json).map_err(unreadable)
+}
+
+fn unreadable(error: impl ToString) -> Report {
+    Report::internal("could not read a table definition").detail(error.to_string())
 }
 
 /// Refuses a definition that this session has printed with doubled backslashes: other nodes would
 /// read each of them as two.
 #[allow(unsafe_code)]
 pub fn check_literals(definition: &str) -> Result<(), Report> {
-    // SAFETY: reads a variable of the backend.
+    // SAFETY: only this backend's main thread writes the variable.
     if unsafe { pg_sys::standard_conforming_strings } || !definition.contains(r"\\") {
         return Ok(());
     }
@@ -153,8 +156,9 @@ pub fn check_literals(definition: &str) -> Result<(), Report> {
     .hint("Run the statement after SET standard_conforming_strings = on."))
 }
 
-fn managed_among(sequences: Vec<serde_json::Value>) -> Vec<SequenceDefinition> {
-    sequences.into_iter().filter_map(|sequence| serde_json::from_value(sequence).ok()).collect()
+fn managed_among(sequences: Vec<serde_json::Value>) -> Result<Vec<SequenceDefinition>, Report> {
+    let managed = sequences.into_iter().filter(|sequence| !sequence["sequence_id"].is_null());
+    managed.map(|sequence| serde_json::from_value(sequence).map_err(unreadable)).collect()
 }
 
 fn refuse_sequences(described: &Described) -> Result<(), Report> {

@@ -6,8 +6,8 @@ use pgrx::prelude::*;
 
 use super::queries;
 
-/// Empty for a function in C, which is taken to run no queries. Null where the text does not tell. That of an
-/// aggregate is the names of its functions, and the defaults of arguments belong to it.
+/// Reads a function's source, with the defaults of its arguments; for an aggregate, the names of its functions. It is
+/// empty for a function in C, which is taken to run no queries, and null where the text says nothing.
 const SOURCE: &str = "
     SELECT CASE WHEN p.prokind OPERATOR(pg_catalog.=) 'a'
                 THEN (SELECT pg_catalog.concat_ws(' ', aggtransfn, aggcombinefn, aggfinalfn, aggmtransfn, aggminvtransfn, aggmfinalfn)
@@ -19,9 +19,9 @@ const SOURCE: &str = "
     FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_language AS l ON l.oid OPERATOR(pg_catalog.=) p.prolang
     WHERE p.oid OPERATOR(pg_catalog.=) $1";
 
-/// Whether a text with the names `$1` may call a user's function that is neither immutable nor in C: by its name, through
-/// an aggregate or an argument's default, as any operator or cast, or as that of any view or policy if it names a view or a
-/// table with row security. `$2` is the first OID of users' objects.
+/// Whether a text with the names `$1` may call a user's function that is neither immutable nor in C: by its name,
+/// through an aggregate or an argument's default, as any operator or cast, or as that of any view or policy if it names
+/// a view or a table with row security. `$2` is the first OID of users' objects.
 const MAY_CALL: &str = "
     SELECT EXISTS (
         SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_language AS l ON l.oid OPERATOR(pg_catalog.=) p.prolang

@@ -1,4 +1,4 @@
-//! What users have made of the objects that an expression names, where PostgreSQL records no dependencies.
+//! Finds the user-defined objects that an expression uses, where PostgreSQL records no dependencies.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ const CASTING: [(Oid, &str); 2] = [
     (pg_sys::TEXTOID, "quote_literal quote_nullable anytextcat textanycat"),
 ];
 
-/// The casts that such functions look up in a table's constraints, defaults and the like.
+/// The casts that built-in functions look up at run time in a table's constraints, defaults and the like.
 pub fn casts_looked_up(rel: Oid) -> Result<BTreeSet<ObjectAddress>, Report> {
     let mut objects = BTreeSet::new();
     for expression in stored_expressions(rel)? {
@@ -37,7 +37,7 @@ pub fn casts_looked_up(rel: Oid) -> Result<BTreeSet<ObjectAddress>, Report> {
 /// # Safety
 /// `expression` is analysed.
 pub unsafe fn add_used(expression: *mut Node, objects: &mut BTreeSet<ObjectAddress>) {
-    // SAFETY: the caller's; the context has the type that the walker expects.
+    // SAFETY: `expression` is analysed, and the context has the type that `visit` expects.
     unsafe { visit(expression, std::ptr::from_mut(objects).cast()) };
 }
 
@@ -92,7 +92,7 @@ unsafe extern "C-unwind" fn add_function(function: Oid, objects: *mut c_void) ->
 ///
 /// SAFETY: `objects` points to the set of `add_used`, and `arguments` is a list of expressions.
 unsafe fn add_casts(objects: *mut c_void, function: Oid, arguments: *mut pg_sys::List) {
-    // SAFETY: the caller's; the cast follows the tag; guarded look-ups.
+    // SAFETY: `objects` is the set of `add_used`, `arguments` holds valid expressions, and the cast follows the tag.
     unsafe {
         let name = text_of(pg_sys::get_func_name(function));
         let Some((target, _)) = CASTING.iter().find(|(_, names)| is_among(names, &name)) else {
@@ -112,7 +112,7 @@ unsafe fn add_casts(objects: *mut c_void, function: Oid, arguments: *mut pg_sys:
 /// SAFETY: `objects` points to the set of `add_used`.
 unsafe fn add(objects: *mut c_void, catalog: Oid, object: Oid) {
     if object.to_u32() >= pg_sys::FirstNormalObjectId {
-        // SAFETY: the caller's; nothing else refers to the set during the walk.
+        // SAFETY: `objects` points to the set of `add_used`, to which nothing else refers during the walk.
         let objects = unsafe { &mut *objects.cast::<BTreeSet<ObjectAddress>>() };
         objects.insert((catalog.to_u32(), object.to_u32()));
     }
@@ -127,10 +127,12 @@ pub fn is_among(patterns: &str, name: &str) -> bool {
     })
 }
 
+/// Whether a node casts between an integer or OID and a type that is stored as an OID.
+///
 /// SAFETY: `node` is a valid part of an expression.
 pub unsafe fn casts_between_object_and_number(node: *mut Node) -> bool {
     use pg_sys::{INT2OID, INT4OID, INT8OID, OIDOID};
-    // SAFETY: the caller's; the casts follow the tags; guarded look-ups.
+    // SAFETY: `node` is a valid expression, and each cast follows its tag.
     unsafe {
         let value: Option<*mut Node> = match (*node).type_ {
             NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 
+use pg::session;
 use pgrx::pg_sys;
 
 thread_local! {
@@ -24,7 +25,7 @@ pub struct ActingAs {
 
 impl ActingAs {
     /// The bootstrap superuser, for statements on our own catalogues and tables: no expression of a user is to be
-    /// evaluated meanwhile. Where PostgreSQL does so in passing, `hooks::users_functions` steps in.
+    /// evaluated meanwhile. Where PostgreSQL does so in passing, `entry::hooks::users_functions` steps in.
     ///
     /// Two of the session's settings do not apply to these statements. With `jit`, a disabled plan
     /// type would have each of them compiled. With `quote_all_identifiers`, definitions would be
@@ -40,29 +41,27 @@ impl ActingAs {
         acting
     }
 
-    /// Whether one is alive: what runs is the extension's own work.
+    /// Whether an [`ActingAs`] for the extension's own work is alive.
     pub fn is_anyone() -> bool {
         DEPTH.get() > 0
     }
 
-    /// Notes that this process is a worker of the extension, which logs in as the bootstrap superuser.
+    /// Records that this process is a worker of the extension, which logs in as the bootstrap superuser.
     pub fn note_worker() {
         IS_FOR_EXTENSION.set(true);
     }
 
     /// Whether the current user is a superuser only because the extension has made it one. Raises nothing.
     pub fn has_rights_of_extension() -> bool {
-        // SAFETY: reads a variable of the backend, which is set by the time that the flag is.
-        IS_FOR_EXTENSION.get()
-            && unsafe { pg_sys::GetUserId() }.to_u32() == pg_sys::BOOTSTRAP_SUPERUSERID
+        IS_FOR_EXTENSION.get() && session::user_id().to_u32() == pg_sys::BOOTSTRAP_SUPERUSERID
     }
 
-    /// Any role.
+    /// Acts as `user` for the extension's own work.
     pub fn user(user: pg_sys::Oid) -> Self {
         Self::within(user, pg_sys::SECURITY_LOCAL_USERID_CHANGE)
     }
 
-    /// Any role, for statements that are a user's, and not the extension's own work.
+    /// Acts as `user` for statements that count as a user's, and not as the extension's own work.
     pub fn client(user: pg_sys::Oid) -> Self {
         let mut acting = Self::user(user);
         acting.is_own_work = false;
@@ -70,7 +69,7 @@ impl ActingAs {
         acting
     }
 
-    /// The owner of a table, for what a foreign key does with rows: policies do not keep it from them.
+    /// Acts as a table's owner for the checks and actions of a foreign key, from which policies hide no rows.
     pub fn keeping_keys(owner: pg_sys::Oid) -> Self {
         let context = pg_sys::SECURITY_LOCAL_USERID_CHANGE | pg_sys::SECURITY_NOFORCE_RLS;
         let mut acting = Self::within(owner, context);
@@ -79,7 +78,7 @@ impl ActingAs {
         acting
     }
 
-    /// Any role, whose code leaves nothing behind that runs later as the session's own.
+    /// Acts as `user` in a restricted operation, whose code leaves nothing behind that the session would run later.
     pub fn restricted(user: pg_sys::Oid) -> Self {
         let restricted = pg_sys::SECURITY_RESTRICTED_OPERATION;
         Self::within(user, pg_sys::SECURITY_LOCAL_USERID_CHANGE | restricted)
@@ -109,10 +108,10 @@ impl Drop for ActingAs {
         DEPTH.set(DEPTH.get() - u32::from(self.is_own_work));
         IS_FOR_EXTENSION.set(self.was_for_extension);
         if let Some(settings) = self.settings {
-            // SAFETY: as in `owner_of_the_catalogs`.
+            // SAFETY: both are plain variables of this backend, without assign hooks.
             unsafe { (pg_sys::jit_enabled, pg_sys::quote_all_identifiers) = settings };
         }
-        // SAFETY: as above.
+        // SAFETY: the function writes two variables of this backend and raises nothing.
         unsafe { pg_sys::SetUserIdAndSecContext(self.user, self.security_context) }
     }
 }

@@ -16,10 +16,10 @@ pub enum ValueHash {
 }
 
 impl ValueHash {
-    /// `None` if values of the type have no such hash.
+    /// How values of a type are hashed; `None` if no hash is the same on every node.
     #[allow(unsafe_code)]
     pub fn of(type_oid: pg_sys::Oid, collation: pg_sys::Oid) -> Option<ValueHash> {
-        // SAFETY: guarded look-ups of a type that exists; its cache entry is never freed.
+        // SAFETY: guarded lookups of a type that exists; its cache entry is never freed.
         unsafe {
             let Some(scalar) = fdw::find_within(type_oid, &fdw::is_stored_as_oid) else {
                 let wanted = pg_sys::TYPECACHE_HASH_EXTENDED_PROC as i32;
@@ -45,12 +45,12 @@ impl ValueHash {
     #[allow(unsafe_code)]
     pub unsafe fn add(self, seed: u64, value: pg_sys::Datum) -> u64 {
         match self {
-            // SAFETY: the type's function for the caller's value.
+            // SAFETY: `function` is the extended hash function of the type of `value`, which is not null.
             ValueHash::Function { function, collation } => unsafe {
                 let seed = pg_sys::Datum::from(seed);
                 pg_sys::OidFunctionCall2Coll(function, collation, value, seed).value() as u64
             },
-            // SAFETY: as above; the function returns a palloc'd C string.
+            // SAFETY: `output` is the output function of the type of `value`, and returns a palloc'd C string.
             ValueHash::Text { output, names_objects } => unsafe {
                 let modes = names_objects.then(|| TransmissionModes::enter(Some(SEARCH_PATH.1)));
                 let text = pg_sys::OidOutputFunctionCall(output, value);

@@ -11,7 +11,7 @@ use super::identity::folder;
 use super::serving::all_have;
 use crate::settings;
 
-/// What nodes have that encrypt what they send each other.
+/// The first version whose nodes understand `sslmode` in an address.
 const KNOWS_SSLMODE: LogVersion = LogVersion(2);
 
 /// A server as another one reaches it.
@@ -27,7 +27,7 @@ pub struct Address {
     pub dbname: String,
     /// Who logs in; the cluster has its own role and ignores it.
     pub user: Option<String>,
-    /// With which password.
+    /// The password of `user`.
     pub password: Option<String>,
 }
 
@@ -77,15 +77,15 @@ impl Address {
         })
     }
 
-    /// Encrypts as a node's address so far, where this one leaves that open: nobody is to lose it by
-    /// naming another place.
+    /// Takes the encryption options that this address leaves open from the node's `present` one, so that a change of
+    /// address never turns encryption off by accident.
     pub fn encrypted_like(mut self, present: &str) -> Result<Self, Report> {
         let Options { mode, binding, .. } = Address::parse(present)?.tls;
         self.tls.fill(&Options { mode, binding, ..Options::default() });
         Ok(self)
     }
 
-    /// What the metadata log is to keep. Refused while a node of the cluster could not read it.
+    /// The connection string that the metadata log stores. Fails while a node of the cluster could not read it.
     pub fn for_the_log(&self) -> Result<String, Report> {
         let says_more = self.tls.mode.is_some() || self.tls.binding.is_some();
         if says_more && !all_have(KNOWS_SSLMODE) {
@@ -99,7 +99,7 @@ impl Address {
         Ok(self.without_user())
     }
 
-    /// Without user, secret and files of one server.
+    /// The connection string without user, password and the files of one server.
     pub fn without_user(&self) -> String {
         let (host, dbname) = (conninfo::quoted(&self.host), conninfo::quoted(&self.dbname));
         let Options { mode, binding, .. } = self.tls;

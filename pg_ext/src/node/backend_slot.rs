@@ -1,39 +1,36 @@
-//! What each backend tells the others of its transaction.
+//! Each backend's slot in shared memory, where it publishes facts about its transaction.
 #![allow(unsafe_code)]
 
-use pg::session;
 use std::ffi::CString;
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
 
 use cluster::NodeId;
 use cluster::deadlock::{Coordinator, residue};
-use pg::clock::EPOCH;
+use pg::clock::{self, EPOCH};
 use pg::shared_memory::Shared;
-use pg::{compat, error_context};
+use pg::{compat, error_context, session};
 use pgrx::pg_sys;
 
 /// A longer DETAIL is cut.
 pub const LONGEST_DETAIL: usize = 2000;
 
-/// A backend's place in shared memory. All zeroes: nothing to tell. What an
-/// earlier process left in it is told by its process id.
+/// A backend's slot in shared memory, empty if all zeroes. What an earlier process left is recognised by its pid.
 pub struct Place {
-    /// The process whose coordinator stands here; written last.
+    /// The process to which `coordinator` applies; written last.
     owner: AtomicI32,
     /// The backend that opened this session: node, process id, start.
     coordinator: (AtomicU32, AtomicI32, AtomicI64),
     /// The local transaction that turned to other nodes.
     transaction: AtomicU32,
-    /// Those nodes, a bit for each [`residue`].
+    /// The nodes that `transaction` has used, a bit for each [`residue`].
     nodes: [AtomicU64; 4],
-    /// See `victim`.
+    /// Why the backend's transaction is to fail: see `txn::deadlock::victim`.
     pub verdict: Verdict,
-    /// What the backend has asked the metadata log for: see `schema_change`.
+    /// The number of the backend's request for the DDL lock: see `schema_change::token`.
     pub ddl_request: AtomicU64,
-    /// Since when it has been waiting for that, in microseconds of the Unix epoch; 0
-    /// if it has got it.
+    /// Since when the backend has waited for the DDL lock, in microseconds of the Unix epoch; 0 if it holds it.
     pub ddl_since: AtomicI64,
-    /// Whether it has appended changes to a log: see `row_log`.
+    /// Whether the backend has appended changes to a row log: see `tables::row_log`.
     pub asked_log: AtomicU32,
 }
 
@@ -66,8 +63,7 @@ impl Place {
         })
     }
 
-    /// Since when the backend has been waiting for the right to change the schema; 0 if
-    /// it has it, `None` if it wants none.
+    /// Since when the backend has waited for the DDL lock; 0 if it holds it, `None` if it has not requested it.
     pub fn schema_since(&self) -> Option<i64> {
         let wants = self.ddl_request.load(Ordering::SeqCst) != 0;
         wants.then(|| self.ddl_since.load(Ordering::SeqCst))
@@ -89,8 +85,7 @@ impl Place {
     }
 }
 
-/// Notes that this backend's transaction turns to a node. Called for each
-/// statement.
+/// Records that this backend's transaction turns to a node. Called for each statement.
 pub fn coordinate(node: NodeId) {
     let Some(place) = my_place() else { return };
     let transaction = compat::local_transaction_id();
@@ -103,7 +98,7 @@ pub fn coordinate(node: NodeId) {
     error_context::listen();
 }
 
-/// Notes for whom this session works.
+/// Records for whom this session works.
 pub fn serve(coordinator: Coordinator) {
     let Some(place) = my_place() else { return };
     place.owner.store(0, Ordering::Release);
@@ -116,7 +111,7 @@ pub fn serve(coordinator: Coordinator) {
 
 /// The node that has opened the session of process `pid`, if one has.
 pub fn served_node(pid: i32) -> Option<NodeId> {
-    // SAFETY: a guarded look-up, which gives null or a PGPROC in shared memory.
+    // SAFETY: a guarded lookup, which gives null or a PGPROC in shared memory.
     let number = unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
         (!process.is_null()).then(|| compat::process_number(process))?
@@ -142,8 +137,7 @@ pub fn sessions_of_its_node() -> usize {
 
 /// Now, in microseconds of the Unix epoch.
 pub fn now() -> i64 {
-    // SAFETY: reads the clock.
-    unsafe { pg_sys::GetCurrentTimestamp() + EPOCH }
+    clock::timestamp() + EPOCH
 }
 
 /// This process's id.
@@ -166,8 +160,9 @@ pub fn cut(detail: &str) -> CString {
     CString::new(detail[..end].replace('\0', "")).unwrap_or_default()
 }
 
+/// The slots of all backends.
 pub static PLACES: Shared<Place> =
-    // SAFETY: atomics.
+    // SAFETY: a slot consists of atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman backends", backends) };
 
 /// The places of all backends, in the order of their PGPROCs; none before the

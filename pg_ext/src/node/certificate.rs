@@ -8,11 +8,11 @@ use pg::{OrRaise, Report, strings};
 use pgrx::prelude::*;
 use x509_parser::pem::Pem;
 
-/// When it ends, in seconds since 1970; null without TLS.
+/// When this server's certificate expires, in seconds since 1970; null without TLS.
 #[pg_extern(sql = false)]
 fn certificate_end() -> Option<i64> {
     let setting = |name: &CStr| {
-        // SAFETY: a guarded look-up of a setting that every server has; the text is copied.
+        // SAFETY: a guarded lookup of a setting that every server has; the text is copied.
         unsafe { strings::text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
     };
     if setting(c"ssl") != "on" {

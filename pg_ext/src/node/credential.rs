@@ -7,14 +7,14 @@
 //! before: a server that is restored from an old backup still asks for them.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::time::Duration;
 
 use cluster::Credential;
-use pg::Report;
 use pg::lists::cells;
 use pg::strings::text_of;
-use pg::transaction::in_transaction;
+use pg::transaction::{in_transaction, is_in_progress};
+use pg::{Report, session};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use raft::Request;
@@ -27,16 +27,15 @@ use crate::catalog::ActingAs;
 use crate::catalog::own_work::OwnWork;
 
 const SERVER: &CStr = c"shardman";
-/// For logging in to a node, and for each of its answers.
+/// The timeout for logging in to a node, and for each of its answers, while the credential is changed.
 pub const BOUND: Duration = Duration::from_secs(10);
-/// Enough for any backup that is still of use.
+/// How many credentials a node keeps: enough for any backup that is still of use.
 const KEPT: usize = 8;
 
 /// The credentials that others may ask this node for, the one of the cluster first.
 pub fn credentials() -> Result<Vec<Credential>, Report> {
-    // SAFETY: reads the backend's state.
     let mut known =
-        if unsafe { pg_sys::IsTransactionState() } { later() } else { in_transaction(later) }?;
+        if is_in_progress() { later_credentials() } else { in_transaction(later_credentials) }?;
     let first = &my_identity()?.credential;
     if !known.contains(first) {
         known.push(first.clone());
@@ -59,7 +58,7 @@ pub fn known_credentials() -> Result<Vec<Credential>, Report> {
 
 /// The node role's user mapping for the server `shardman`, if there is one. In a transaction.
 fn mapping() -> Option<*mut pg_sys::UserMapping> {
-    // SAFETY: guarded look-ups in a transaction.
+    // SAFETY: both names are C strings, a transaction is open, and the mapping is read only if it exists.
     unsafe {
         let server = pg_sys::get_foreign_server_oid(SERVER.as_ptr(), true);
         let role = pg_sys::get_role_oid(NODE_ROLE.as_ptr(), true);
@@ -70,8 +69,8 @@ fn mapping() -> Option<*mut pg_sys::UserMapping> {
     }
 }
 
-/// Those that came after the first.
-fn later() -> Result<Vec<Credential>, Report> {
+/// The credentials that came after the one in `identity.json`.
+fn later_credentials() -> Result<Vec<Credential>, Report> {
     let Some(mapping) = mapping() else { return Ok(Vec::new()) };
     // SAFETY: the options are a list of DefElem with strings.
     let list = unsafe {
@@ -83,10 +82,9 @@ fn later() -> Result<Vec<Credential>, Report> {
     Ok(list.split_whitespace().map(|it| Credential(it.to_owned())).collect())
 }
 
-/// Notes a credential that other nodes may ask for; or has this one ask for it.
+/// Records a credential that other nodes may ask for. With `is_asked_for`, this node asks for it from now on.
 pub fn take(credential: Credential, is_asked_for: bool) -> Result<(), Report> {
-    // SAFETY: reads shared memory.
-    if unsafe { pg_sys::RecoveryInProgress() } {
+    if session::is_standby() {
         // A standby receives it with the WAL of its node.
         return Ok(());
     }
@@ -97,7 +95,7 @@ pub fn take(credential: Credential, is_asked_for: bool) -> Result<(), Report> {
     known.retain(|it| *it != credential);
     known.insert(usize::from(!is_asked_for), credential.clone());
     known.truncate(KEPT);
-    note(&known)?;
+    store_credentials(&known)?;
     if is_asked_for {
         set_credential(&credential)?;
     }
@@ -108,7 +106,7 @@ pub fn take(credential: Credential, is_asked_for: bool) -> Result<(), Report> {
     Ok(())
 }
 
-fn note(known: &[Credential]) -> Result<(), Report> {
+fn store_credentials(known: &[Credential]) -> Result<(), Report> {
     let list: Vec<_> = known.iter().map(|it| it.0.as_str()).collect();
     let list = quote_literal(list.join(" "));
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -156,11 +154,11 @@ pub fn keep_secret() {
         (c"auto_explain.log_min_duration", c"-1"),
         (c"pgaudit.log", c"none"),
     ] {
-        set(name.to_owned(), value.to_owned());
+        set_if_defined(name, value);
     }
 }
 
-fn set(name: CString, value: CString) {
+fn set_if_defined(name: &CStr, value: &CStr) {
     // SAFETY: guarded calls with valid strings, which PostgreSQL copies. Only superusers may
     // change these settings, and sessions between nodes are trusted like them.
     unsafe {

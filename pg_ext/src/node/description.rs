@@ -2,6 +2,7 @@
 
 use cluster::ServerDescription;
 use pg::Report;
+use pg::rows::Required;
 use pgrx::prelude::*;
 
 use super::identity::{my_identity_if_any, system_identifier};
@@ -11,7 +12,6 @@ use crate::settings;
 /// Everything that decides whether two servers can be nodes of one cluster.
 pub fn describe_this_server() -> Result<ServerDescription, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let text = |value: Option<String>| value.unwrap_or_default();
     Spi::connect(|client| {
         let row = client.select(
             "SELECT pg_catalog.current_setting('server_version_num')::pg_catalog.int4,
@@ -40,21 +40,21 @@ pub fn describe_this_server() -> Result<ServerDescription, Report> {
         )?;
         let row = row.first();
         Ok(ServerDescription {
-            server_version_num: row.get::<i32>(1)?.unwrap_or_default(),
-            extension_version: text(row.get(2)?),
+            server_version_num: row.get(1)?.required("the server's version")?,
+            extension_version: row.get(2)?.required("the extension's version")?,
             system_identifier: system_identifier(),
             database: settings::database(),
-            encoding: text(row.get(3)?),
-            locale_provider: text(row.get(4)?),
-            collate: text(row.get(5)?),
-            ctype: text(row.get(6)?),
+            encoding: row.get(3)?.required("the database's encoding")?,
+            locale_provider: row.get(4)?.required("the database's locale provider")?,
+            collate: row.get(5)?.required("the database's LC_COLLATE")?,
+            ctype: row.get(6)?.required("the database's LC_CTYPE")?,
             collation_version: row.get(7)?,
-            max_prepared_transactions: row.get::<i32>(8)?.unwrap_or_default(),
+            max_prepared_transactions: row.get(8)?.required("max_prepared_transactions")?,
             member_of: my_identity_if_any()?.map(|identity| identity.cluster_id.clone()),
-            has_managed_tables: row.get::<bool>(9)?.unwrap_or_default(),
+            has_managed_tables: row.get(9)?.required("the check for managed tables")?,
             icu_locale: row.get(10)?,
             icu_version: row.get(11)?,
-            hashes_by_icu: row.get::<bool>(12)?.unwrap_or_default(),
+            hashes_by_icu: row.get(12)?.required("the check for ICU collations")?,
         })
     })
 }

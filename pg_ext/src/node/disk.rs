@@ -1,4 +1,4 @@
-//! How much room a server has left.
+//! The free disk space of this server.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -7,10 +7,10 @@ use std::{io, mem};
 use pg::Report;
 use pgrx::prelude::*;
 
-/// What fills up and stops the server, from its data directory, which is the working directory.
+/// The directories that stop the server when they fill up, relative to the data (and working) directory.
 const PLACES: [&CStr; 2] = [c".", c"pg_wal"];
 
-/// Free and all bytes of the disk with the least left.
+/// The free and total bytes of the disk with the least free space.
 #[pg_extern(sql = false)]
 fn disk_space() -> Vec<i64> {
     let spaces: io::Result<Vec<[i64; 2]>> = PLACES.into_iter().map(space).collect();

@@ -1,4 +1,4 @@
-//! Who this server is.
+//! This server's identity in its cluster.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -24,13 +24,13 @@ pub fn folder() -> PathBuf {
     PathBuf::from(data_directory).join("shardman")
 }
 
-/// Of this data directory.
+/// The system identifier of this data directory.
 pub fn system_identifier() -> SystemIdentifier {
-    // SAFETY: reads shared memory.
+    // SAFETY: the control file is in shared memory before any backend starts.
     SystemIdentifier(unsafe { pg_sys::GetSystemIdentifier() })
 }
 
-/// Has this session look anew whether the server is a member.
+/// Drops the cached identity, so that this session checks again whether the server is a member.
 pub fn forget_identity() {
     IDENTITY.set(None);
 }

@@ -1,10 +1,8 @@
-//! The lives of this server: one begins whenever its shared memory is made, at
-//! its start and again after a backend crashed. WAL that was not flushed is lost
-//! then, and with it transaction ids, which are given again.
+//! The incarnations of this server. One begins whenever its shared memory is created: at its start, and after a backend
+//! has crashed. WAL that was not flushed is lost then, and with it transaction ids, which are assigned again.
 //!
-//! A life is entered in a file before any transaction can carry its name, so
-//! that a data directory knows which lives it has had. A copy of it that is
-//! brought back later does not know those that came after it was made.
+//! An incarnation is recorded in a file before any transaction can carry its number, so that a data directory knows
+//! which ones it has had. A restored copy of it does not know those that came after the copy was made.
 #![allow(unsafe_code)]
 
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -22,16 +20,16 @@ use super::serving::serving_state;
 
 const FILE: &str = "lives";
 const DRAWN_FILE: &str = "drawn_life";
-/// Begins a line that says before which life the directory may have been another server's.
+/// Begins a line that says before which incarnation the directory may have been another server's.
 const FORGOTTEN: &str = "before ";
 
-/// Set in the postmaster; backends are forked from it.
+/// The incarnation that began with shared memory. Set in the postmaster, from which backends are forked.
 static PRESENT: AtomicU64 = AtomicU64::new(0);
 
 /// The hook that was there before us.
 static mut PREVIOUS: pg_sys::shmem_startup_hook_type = None;
 
-/// Has a life begin whenever shared memory is made.
+/// Has an incarnation begin whenever shared memory is made.
 pub fn install() {
     // SAFETY: hooks are set while the postmaster loads libraries.
     unsafe {
@@ -40,17 +38,16 @@ pub fn install() {
     }
 }
 
-/// The server's present life: that which its shared memory began, or a later one.
+/// The server's current incarnation: the one that began with its shared memory, or with a later promotion.
 pub fn current_incarnation() -> Incarnation {
     let later = serving_state()
         .map_or(0, |serving_state| serving_state.incarnation.load(Ordering::Acquire));
     Incarnation(if later == 0 { PRESENT.load(Ordering::Relaxed) } else { later })
 }
 
-/// Begins another life in the same shared memory: a standby that was promoted lives on
-/// from before the last start of the server whose place it takes. Nothing has carried the
-/// name of its life yet. One that the log has given the place to is the same again, should the
-/// server be started anew before it is the node.
+/// Begins a new incarnation in the same shared memory, because that of a promoted standby dates from before the last
+/// start of the server that it replaces. Nothing has carried its number yet. A standby that the log has chosen gets the
+/// same incarnation again if it is restarted before it is the node.
 pub fn begin_after_promotion() -> io::Result<()> {
     let Some(serving_state) =
         serving_state().filter(|it| it.incarnation.load(Ordering::Acquire) == 0)
@@ -59,32 +56,32 @@ pub fn begin_after_promotion() -> io::Result<()> {
     };
     let incarnation = match drawn_incarnation()? {
         Some(drawn) => drawn.0,
-        None => next_incarnation(&read()?),
+        None => next_incarnation(&read_incarnations()?),
     };
-    enter(incarnation)?;
+    record_incarnation(incarnation)?;
     serving_state.incarnation.store(incarnation, Ordering::Release);
     Ok(())
 }
 
-/// The life that this standby begins when it is promoted: drawn once, and kept until it is the
-/// node or gives that up, whatever happens to the server.
+/// The incarnation that this standby begins when it is promoted. It is drawn once and survives restarts, until the
+/// standby is the node or gives up the promotion.
 pub fn draw_incarnation() -> io::Result<Incarnation> {
     if let Some(incarnation) = drawn_incarnation()? {
         return Ok(incarnation);
     }
-    let incarnation = next_incarnation(&read()?);
-    enter(incarnation)?;
+    let incarnation = next_incarnation(&read_incarnations()?);
+    record_incarnation(incarnation)?;
     write_whole(DRAWN_FILE, &format!("{incarnation}\n"))?;
     Ok(Incarnation(incarnation))
 }
 
-/// That life, if one was drawn.
+/// The incarnation that was drawn for this standby's promotion, if any.
 pub fn drawn_incarnation() -> io::Result<Option<Incarnation>> {
     let text = read_if_present(folder().join(DRAWN_FILE))?;
     Ok(text.and_then(|text| text.trim().parse().ok()).map(Incarnation))
 }
 
-/// This server takes no place, or is the node.
+/// Discards the incarnation that was drawn for a promotion, which is now complete or abandoned.
 pub fn forget_drawn_incarnation() -> io::Result<()> {
     match std::fs::remove_file(folder().join(DRAWN_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -92,33 +89,37 @@ pub fn forget_drawn_incarnation() -> io::Result<()> {
     }
 }
 
-/// Notes that a copy has taken the node's place: it need not know how transactions of
-/// earlier lives have ended, and what nobody knows to be committed is given up.
+/// Records that a restored server has replaced the node. It need not know how transactions of earlier incarnations have
+/// ended, and what nobody knows to be committed is rolled back.
 pub fn forget_earlier() -> io::Result<()> {
     let incarnation = current_incarnation().0;
     write_whole(FILE, &format!("{FORGOTTEN}{incarnation}\n{incarnation}\n"))
 }
 
-/// Whether a life is one of those.
+/// Whether an incarnation precedes the last [`forget_earlier`].
 pub fn is_forgotten(incarnation: Incarnation) -> io::Result<bool> {
     let text = std::fs::read_to_string(folder().join(FILE))?;
     let ends = text.lines().filter_map(|line| line.strip_prefix(FORGOTTEN)?.parse().ok());
     Ok(ends.max().is_some_and(|end: u64| incarnation.0 < end))
 }
 
-/// Whether this data directory has had a life.
+/// Whether this data directory has had `incarnation`.
 pub fn is_remembered(incarnation: Incarnation) -> io::Result<bool> {
-    Ok(incarnation == current_incarnation() || read()?.contains(&incarnation.0))
+    Ok(incarnation == current_incarnation() || read_incarnations()?.contains(&incarnation.0))
 }
 
-/// Enters the present life if that failed at the server's start: the metadata
-/// log must not know one that this data directory does not.
+/// Records the current incarnation if that failed at the server's start: the metadata log must not know one that this
+/// data directory does not.
 pub fn ensure_entered() -> io::Result<()> {
     let incarnation = current_incarnation().0;
-    if read()?.contains(&incarnation) { Ok(()) } else { enter(incarnation) }
+    if read_incarnations()?.contains(&incarnation) {
+        Ok(())
+    } else {
+        record_incarnation(incarnation)
+    }
 }
 
-/// A plain-old frame.
+/// The startup hook of shared memory, which begins an incarnation. A frame without destructors.
 unsafe extern "C-unwind" fn at_shmem_startup() {
     // SAFETY: the hook that was there before; nothing here has a destructor.
     unsafe {
@@ -128,7 +129,7 @@ unsafe extern "C-unwind" fn at_shmem_startup() {
     }
     let _ = pg::quietly(|| {
         if let Err(error) = begin() {
-            // Its transactions will not be rolled back by themselves, no more.
+            // The only consequence is that this incarnation's transactions are not rolled back automatically.
             warning!("shardman: could not enter this start of the server in a file: {error}");
         }
         Ok(())
@@ -136,20 +137,20 @@ unsafe extern "C-unwind" fn at_shmem_startup() {
 }
 
 fn begin() -> io::Result<()> {
-    let last = read();
+    let last = read_incarnations();
     let incarnation = next_incarnation(last.as_deref().unwrap_or_default());
     PRESENT.store(incarnation, Ordering::Relaxed);
     last?;
-    enter(incarnation)
+    record_incarnation(incarnation)
 }
 
-/// A number above all of those.
+/// An incarnation greater than all in `last`.
 fn next_incarnation(last: &[u64]) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     now.max(last.iter().copied().max().unwrap_or(0).saturating_add(1))
 }
 
-fn enter(incarnation: u64) -> io::Result<()> {
+fn record_incarnation(incarnation: u64) -> io::Result<()> {
     let mut file =
         OpenOptions::new().append(true).create(true).mode(0o600).open(folder().join(FILE))?;
     writeln!(file, "{incarnation}")?;
@@ -157,8 +158,8 @@ fn enter(incarnation: u64) -> io::Result<()> {
     File::open(folder())?.sync_all()
 }
 
-/// All lives; lines that a crash left incomplete are skipped.
-fn read() -> io::Result<Vec<u64>> {
+/// All recorded incarnations. Lines that a crash left incomplete are skipped.
+fn read_incarnations() -> io::Result<Vec<u64>> {
     let mut text = String::new();
     match File::open(folder().join(FILE)) {
         Ok(mut file) => file.read_to_string(&mut text)?,

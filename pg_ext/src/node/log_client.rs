@@ -1,4 +1,4 @@
-//! Asking this node's worker, from a backend.
+//! A backend's client of the metadata log, which it reaches through this node's metadata worker.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::LogIndex;
-use cluster::metadata::{self, Metadata, MetadataCommand, Outcome, Refusal};
+use cluster::metadata::{Metadata, MetadataCommand, Outcome, Refusal};
 use pg::Report;
 use pgrx::prelude::*;
 use raft::{
@@ -18,15 +18,15 @@ use raft::{
 
 use super::identity;
 
-/// Longer than anything the worker itself allows a request to take.
-const TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a backend waits for the metadata worker's answer: longer than the worker itself allows any request.
+const METADATA_REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// For a server that was removed from its cluster. Its rows may be the only ones.
+/// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
 const OLD_COPY: &str = "If a standby of this node or a newer data directory is left, start that one at the node's address. Otherwise shardman.accept_node() on another node has this server take the node's place, without what was committed since the copy was made.";
 const COPY: &str = "The node itself goes on. Stop this server, or look at its rows in schema shardman_data after shardman.leave_cluster(), which has the copy forget the cluster and changes nothing there.";
 
-struct Line {
+struct Connection {
     stream: UnixStream,
     reader: FrameReader,
 }
@@ -34,29 +34,29 @@ struct Line {
 thread_local! {
     /// Kept between requests; taken out while one is under way, so that an
     /// interrupted request leaves no half-read answer to the next one.
-    static LINE: RefCell<Option<Line>> = const { RefCell::new(None) };
+    static CONNECTION: RefCell<Option<Connection>> = const { RefCell::new(None) };
 }
 
-/// Sends a request and waits for the answer. Answers to cancel.
+/// Sends a request and waits for the answer. The wait can be canceled.
 pub fn ask(request: &Request) -> Result<Response, Report> {
     try_ask(request)?.map_err(log_error)
 }
 
-/// The same; the inner error is the metadata log's own answer.
+/// Sends a request and waits for the answer. The inner error is the metadata log's own answer.
 pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report> {
     let bytes = encode_request(request).map_err(log_error)?;
-    let kept = LINE.with_borrow_mut(Option::take);
-    if let Some(mut line) = kept
-        && let Ok(answer) = line.call(&bytes)
+    let kept = CONNECTION.with_borrow_mut(Option::take);
+    if let Some(mut connection) = kept
+        && let Ok(answer) = connection.call(&bytes)
     {
-        LINE.set(Some(line));
+        CONNECTION.set(Some(connection));
         return Ok(answer);
     }
-    // No line, or one whose worker was started anew: nothing was answered on
-    // it. A request that changes the log is guarded by the state machine.
-    let mut line = Line::open().map_err(unreachable_worker)?;
-    let answer = line.call(&bytes).map_err(unreachable_worker)?;
-    LINE.set(Some(line));
+    // There was no connection, or its worker has restarted and answered nothing on it. The state machine guards against
+    // the repetition of a request that changes the log.
+    let mut connection = Connection::open().map_err(unreachable_worker)?;
+    let answer = connection.call(&bytes).map_err(unreachable_worker)?;
+    CONNECTION.set(Some(connection));
     Ok(answer)
 }
 
@@ -64,23 +64,24 @@ pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report>
 /// nothing: transaction callbacks call it.
 pub fn tell(request: &Request) {
     let Ok(bytes) = encode_request(request) else { return };
-    let kept = LINE.try_with(|line| line.try_borrow_mut().ok()?.take()).ok().flatten();
-    let sent = kept.is_some_and(|mut line| line.stream.write_all(&bytes).is_ok());
-    if !sent && let Ok(mut line) = Line::open() {
-        line.stream.write_all(&bytes).ok();
+    let kept =
+        CONNECTION.try_with(|connection| connection.try_borrow_mut().ok()?.take()).ok().flatten();
+    let sent = kept.is_some_and(|mut connection| connection.stream.write_all(&bytes).is_ok());
+    if !sent && let Ok(mut connection) = Connection::open() {
+        connection.stream.write_all(&bytes).ok();
     }
-    // The line goes with its answer.
+    // The connection is closed, so that no later request reads this one's answer.
 }
 
-impl Line {
+impl Connection {
     fn open() -> std::io::Result<Self> {
         let stream = UnixStream::connect(socket_path(&identity::folder())?)?;
         stream.set_nonblocking(true)?;
-        Ok(Line { stream, reader: FrameReader::new() })
+        Ok(Connection { stream, reader: FrameReader::new() })
     }
 
     fn call(&mut self, mut request: &[u8]) -> std::io::Result<Result<Response, RaftError>> {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + METADATA_REQUEST_TIMEOUT;
         while !request.is_empty() {
             match self.stream.write(request) {
                 Ok(written) => request = &request[written..],
@@ -143,6 +144,14 @@ fn unreachable_worker(error: std::io::Error) -> Report {
     .hint("It starts within a second of the server; look at the server log if it does not.")
 }
 
+/// The error for an answer of the metadata worker that does not fit the request.
+pub fn unexpected_answer() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
+        "the metadata worker gave an unexpected answer",
+    )
+}
+
 /// The report of an error of the metadata log.
 pub fn log_error(error: RaftError) -> Report {
     use PgSqlErrorCode::*;
@@ -180,7 +189,7 @@ pub fn log_error(error: RaftError) -> Report {
         }
         RaftError::Abandoned { .. } => (
             ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "If the other nodes are up, it is taken back soon. If all of them were restored, shardman.restore_cluster() on one of them begins the cluster anew.",
+            "If the other nodes are up, it is taken back soon. If all of them were restored, shardman.restore_cluster() on one of them makes a new cluster of them.",
         ),
         RaftError::Elsewhere { .. } => (
             ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -197,29 +206,21 @@ pub fn log_error(error: RaftError) -> Report {
     Report::new(code, message).hint(hint)
 }
 
-/// What the log has decided, as this node has applied it: as soon as something
-/// behind `beyond` is applied, or after `timeout`. Answers to cancel.
-pub fn ask_log(
-    beyond: cluster::LogIndex,
-    timeout: Duration,
-) -> Result<(cluster::LogIndex, metadata::Metadata), Report> {
+/// What the log has decided, as this node has applied it: as soon as something behind `beyond` is applied, or after
+/// `timeout`. The wait can be canceled.
+pub fn ask_log(beyond: LogIndex, timeout: Duration) -> Result<(LogIndex, Metadata), Report> {
     let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     match ask(&Request::AwaitMetadata { beyond, timeout_ms })? {
         Response::Metadata { index, metadata } => Ok((index, Arc::unwrap_or_clone(metadata))),
-        _ => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "the metadata worker gave an unexpected answer",
-        )),
+        _ => Err(unexpected_answer()),
     }
 }
 
+/// Has the log apply a command, and returns the outcome, which may be a refusal.
 pub fn propose_any(command: MetadataCommand) -> Result<Outcome, Report> {
     match ask(&Request::Propose(command))? {
         Response::Proposed { outcome, .. } => Ok(outcome),
-        _ => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "the metadata worker gave an unexpected answer",
-        )),
+        _ => Err(unexpected_answer()),
     }
 }
 
@@ -231,6 +232,7 @@ pub fn propose(command: MetadataCommand) -> Result<(), Report> {
     }
 }
 
+/// The error for a command that the metadata log has refused.
 pub fn refused(refusal: &Refusal) -> Report {
     let code = match refusal {
         Refusal::AlreadyMember { .. }

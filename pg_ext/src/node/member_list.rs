@@ -1,19 +1,18 @@
 //! Waiting until this node's catalogues show what the log has decided.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
-use pg::Report;
+use pg::{Report, syscache, wait};
 use pgrx::prelude::*;
 
 use crate::catalog::{forget_registry, registry};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two looks, in milliseconds. The applier is another process, and its
-/// commit rings no bell that a backend could wait on.
-const PAUSE_MS: i64 = 10;
+/// How long a backend waits for this node's catalogues to show a decision of the metadata log.
+const CATALOG_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a backend polls the catalogues for a decision of the log: the applier's commit wakes nobody.
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until `shardman.node` of this server has the node.
 pub fn wait_until_listed(node: NodeId) -> Result<(), Report> {
@@ -28,17 +27,16 @@ pub fn wait_until_active(node: NodeId) -> Result<(), Report> {
     )
 }
 
-/// Looks again and again, with a fresh snapshot, until `is_so`; answers to
-/// cancel.
+/// Polls `condition` with a fresh snapshot until it holds. The wait has a timeout and can be canceled.
 pub fn wait_until(
-    mut is_so: impl FnMut() -> Result<bool, Report>,
+    mut condition: impl FnMut() -> Result<bool, Report>,
     what: &str,
 ) -> Result<(), Report> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + CATALOG_APPLY_TIMEOUT;
     loop {
         syscache::accept_invalidations();
         forget_registry();
-        if is_so()? {
+        if condition()? {
             return Ok(());
         }
         if Instant::now() > deadline {
@@ -48,13 +46,9 @@ pub fn wait_until(
             )
             .hint("Look at shardman.raft_status on every node and at the server logs."));
         }
-        // SAFETY: this process's latch. Nobody waits for a snapshot that only was for looking.
-        unsafe {
-            pg_sys::InvalidateCatalogSnapshot();
-            let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
-            pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, PAUSE_MS, pg_sys::PG_WAIT_EXTENSION);
-            pg_sys::ResetLatch(pg_sys::MyLatch);
-        }
-        pgrx::check_for_interrupts!();
+        // Nobody should have to wait for a snapshot that served only for polling.
+        // SAFETY: PostgreSQL takes a new catalogue snapshot when it needs one.
+        unsafe { pg_sys::InvalidateCatalogSnapshot() };
+        wait::pause(CATALOG_POLL_INTERVAL);
     }
 }

@@ -24,7 +24,7 @@ pub fn is_copy() -> io::Result<bool> {
     Ok(noted.is_some_and(|noted| Some(noted) != origin().ok()))
 }
 
-/// Notes that this data directory, as it is, belongs to the node.
+/// Records that this data directory, as it is, belongs to the node.
 pub fn note_origin() -> io::Result<()> {
     let origin = origin()?;
     if read_if_present(folder().join(FILE))?.as_ref() != Some(&origin) {
@@ -33,7 +33,7 @@ pub fn note_origin() -> io::Result<()> {
     forget_drawn_incarnation()
 }
 
-/// Other words for each copy that the data directory has come from.
+/// A text that changes whenever the data directory is made from a copy: its timeline and backup label.
 pub fn origin() -> io::Result<String> {
     let label = read_if_present(data_directory().join("backup_label.old"))?;
     Ok(format!("timeline {}\n{}", timeline(), label.unwrap_or_default()))
@@ -43,11 +43,11 @@ pub fn origin() -> io::Result<String> {
 pub fn timelines_left() -> io::Result<Vec<WalPosition>> {
     let history = data_directory().join(format!("pg_wal/{:08X}.history", timeline()));
     let history = read_if_present(history)?.unwrap_or_default();
-    Ok(history.lines().filter_map(left).collect())
+    Ok(history.lines().filter_map(parse_history_line).collect())
 }
 
 /// A line of PostgreSQL's history files: a timeline, where it was left, and why.
-fn left(line: &str) -> Option<WalPosition> {
+fn parse_history_line(line: &str) -> Option<WalPosition> {
     let mut fields = line.split_whitespace();
     let timeline = fields.next()?.parse().ok()?;
     let (high, low) = fields.next()?.split_once('/')?;
@@ -57,13 +57,13 @@ fn left(line: &str) -> Option<WalPosition> {
 
 /// Where the server's WAL ends now.
 pub fn written() -> WalPosition {
-    // SAFETY: reads shared memory.
+    // SAFETY: the function takes no pointer, and only reads the WAL's state in shared memory.
     WalPosition { timeline: timeline(), lsn: unsafe { pg_sys::GetXLogInsertRecPtr() } }
 }
 
-/// Only outside of recovery.
+/// The timeline that the server writes. Must not be called during recovery.
 pub fn timeline() -> u32 {
-    // SAFETY: reads shared memory.
+    // SAFETY: the function takes no pointer, and only reads the WAL's state in shared memory.
     unsafe { pg_sys::GetWALInsertionTimeLine() }
 }
 

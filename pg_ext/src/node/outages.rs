@@ -1,7 +1,7 @@
 //! What the metadata log says of nodes that are or were down, where a signal handler can read it.
 //!
-//! A frozen server's machine goes on acknowledging packets, so only the log can end a wait for it. An outage
-//! keeps its number when it is over: a failover may begin and end between two looks of a waiting backend.
+//! A frozen server's machine goes on acknowledging packets, so only the log can end a wait for it. An outage keeps its
+//! number when it is over: a failover may begin and end between two polls of a waiting backend.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -18,7 +18,7 @@ pub struct Latest {
     phase: AtomicU32,
 }
 
-/// If more nodes have had one, the oldest outage is forgotten.
+/// The latest outages of up to 64 nodes. If more nodes have had one, the oldest is forgotten.
 #[allow(unsafe_code)]
 pub static OUTAGES: Shared<Latest> =
     // SAFETY: zero is a valid atomic integer.
@@ -43,7 +43,7 @@ fn place_of(node: NodeId) -> Option<&'static Latest> {
     OUTAGES.all().iter().find(|place| place.node.load(Ordering::Acquire) == node.0)
 }
 
-/// Takes a new state of the log.
+/// Records the outages that begin or end with a new state of the log.
 pub fn note(metadata: &Metadata) {
     for member in metadata.nodes() {
         let phase = match member.state {
@@ -52,12 +52,12 @@ pub fn note(metadata: &Metadata) {
             _ => Phase::Over,
         };
         if latest(member.id).phase != phase {
-            enter(member.id, phase);
+            record_phase(member.id, phase);
         }
     }
 }
 
-fn enter(node: NodeId, phase: Phase) {
+fn record_phase(node: NodeId, phase: Phase) {
     let number = |place: &Latest| place.number.load(Ordering::Relaxed);
     let oldest = || OUTAGES.all().iter().min_by_key(|place| number(place));
     let Some(place) = place_of(node).or_else(oldest) else { return };

@@ -11,7 +11,7 @@ use crate::catalog::ActingAs;
 use crate::catalog::own_work::OwnWork;
 use crate::settings;
 
-/// 32 bytes from the system's generator, in hexadecimal.
+/// Random bytes from the system's generator, in hexadecimal.
 pub fn random_hex(bytes: usize) -> Result<String, Report> {
     Ok(random(bytes)?.iter().map(|byte| format!("{byte:02x}")).collect())
 }
@@ -42,7 +42,7 @@ pub fn set_credential(credential: &Credential) -> Result<(), Report> {
     let_nodes_in()
 }
 
-/// Gives the node role the right to connect by itself, whatever PUBLIC may.
+/// Grants CONNECT to the node role itself, whatever privileges PUBLIC has.
 pub fn let_nodes_in() -> Result<(), Report> {
     let database = quote_identifier(&settings::database());
     let _acting = ActingAs::owner_of_the_catalogs();

@@ -10,6 +10,7 @@ use pgrx::pg_sys;
 
 static mut PREVIOUS: pg_sys::emit_log_hook_type = None;
 
+/// Installs the hook that removes passwords from reports. Called once, at load.
 pub fn init() {
     // SAFETY: as for every hook, set before any backend exists.
     unsafe {

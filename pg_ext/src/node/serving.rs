@@ -3,17 +3,15 @@
 //! cut off since.
 #![allow(unsafe_code)]
 
-use pg::session;
-use pg::syscache;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::metadata::LogVersion;
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
-use pg::session::is_standby;
+use pg::session::{is_standby, is_superuser};
 use pg::shared_memory::Shared;
-use pg::{Report, clock};
+use pg::{Report, clock, syscache, wait};
 use pgrx::prelude::*;
 use raft::{RaftError, Request};
 
@@ -27,31 +25,28 @@ use crate::catalog::relation::is_leaf_schema;
 use crate::settings;
 
 /// How long a statement waits for a node that has just been started.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// For a majority to confirm again what it has not for too long: about what the
-/// loss of a leader takes to be mended.
-const TIMEOUT_CUT_OFF: Duration = Duration::from_secs(3);
-/// And for one that has changes to apply, which may want what the statement has
-/// locked: most often the last ones.
-const TIMEOUT_BEHIND: Duration = Duration::from_secs(1);
-/// Between two looks, in milliseconds: the queue's worker is another process.
-const PAUSE_MS: i64 = 20;
+const NODE_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a statement waits for this node's lease to be renewed, or its join to end: about the time that the election
+/// of a new leader takes.
+const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a statement waits for this node to apply pending schema changes, which may need the statement's locks.
+const SCHEMA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a waiting statement polls this node's serving state, which another process changes.
+const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long after its start a server keeps clients waiting whatever they ask for, in milliseconds:
-/// names that were made while it was away are not known before.
-const NEW_FOR_MS: u64 = 10_000;
+/// How long after its start a server delays all statements of clients: names that were created while it was down are
+/// unknown until it has caught up.
+const STARTUP_NAMES_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// In shared memory; all zeroes at the server's start.
+/// This node's serving state in shared memory; all zeroes at the server's start.
 pub struct ServingState {
     /// A [`Serving`].
     serving: AtomicU32,
-    /// The last number that was given to a request for the right to change the
-    /// schema.
+    /// The last number that was given to a request for the DDL lock.
     requests: AtomicU64,
-    /// When the server was started, in milliseconds of [`gate::now`]; 0 if nobody has looked.
+    /// When the server was started, in milliseconds of [`clock::now`]; 0 if nobody has looked.
     begun: AtomicU64,
-    /// When the lease ends, in milliseconds of [`gate::now`]; 0 if none was given,
-    /// [`NEVER`] if none is needed.
+    /// When the lease ends, in milliseconds of [`clock::now`]; 0 if none was given, [`NEVER`] if none is needed.
     lease_until: AtomicU64,
     /// How often a lease has begun after a time without one.
     lease_term: AtomicU64,
@@ -59,17 +54,17 @@ pub struct ServingState {
     is_joining: AtomicU32,
     /// Whether the server is in no cluster. It may still have the tables of one that it has left.
     is_outside: AtomicU32,
-    /// Whether a standby takes the node's place when it is cut off.
+    /// Whether a standby is promoted when the node is cut off.
     has_standby: AtomicU32,
     /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
     has_follower_in_sync: AtomicU32,
-    /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`gate::now`].
+    /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`clock::now`].
     returns_until: AtomicU64,
-    /// Until when clients are shut out, in milliseconds of [`gate::now`].
+    /// Until when clients are fenced, in milliseconds of [`clock::now`].
     fenced_until: AtomicU64,
-    /// The life that the server has begun since its start; 0 if none.
+    /// The incarnation that the server has begun by a promotion since its start; 0 if none.
     pub incarnation: AtomicU64,
-    /// How often it has become a member of another cluster since.
+    /// How often the server has become a member of another cluster since its start.
     identities: AtomicU64,
     /// The [`LogVersion`] that all members have; 0 before this node knows.
     version: AtomicU32,
@@ -80,32 +75,33 @@ const NEVER: u64 = u64::MAX;
 /// What a node may do with managed tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serving {
-    /// Started: it does not know yet what a majority has decided meanwhile.
+    /// The node has started, and does not know yet what a majority has decided meanwhile.
     Unconfirmed = 0,
-    /// It knows, and has changes to apply.
+    /// The node knows what was decided, and has changes to apply.
     Behind = 1,
-    /// Everything.
+    /// The node serves all managed tables.
     Yes = 2,
-    /// It has applied the changes that it knows, and asks a majority whether there are more.
+    /// The node has applied the changes that it knows, and asks a majority whether there are more.
     CaughtUp = 3,
 }
 
-/// Before names are looked up: a server that has just been started may not know them yet. Waits,
-/// answering to cancel, and raises nothing of its own: what is asked for may be in order.
+/// Waits before names are looked up, since a server that has just started may not know them yet. The wait can be
+/// canceled, and raises no error of its own: the statement may be valid anyway.
 pub fn wait_for_names() {
-    let Some(serving_state) = serving_state() else { return };
+    let Some(state) = serving_state() else { return };
     if serving() == Serving::Yes || !is_of_a_client() || is_standby() {
         return;
     }
     let now = clock::now().max(1);
-    let begun =
-        match serving_state.begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
-            Ok(_) => now,
-            Err(begun) => begun,
-        };
+    let begun = match state.begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
+        Ok(_) => now,
+        Err(begun) => begun,
+    };
     let mut has_waited = false;
-    while serving() != Serving::Yes && clock::now() < begun + NEW_FOR_MS {
-        wait_a_moment();
+    while serving() != Serving::Yes
+        && clock::now() < begun + STARTUP_NAMES_TIMEOUT.as_millis() as u64
+    {
+        wait::pause(SERVING_POLL_INTERVAL);
         has_waited = true;
     }
     if has_waited {
@@ -113,8 +109,8 @@ pub fn wait_for_names() {
     }
 }
 
-/// Whether a name that is not found may have been made while this node was away. For a client's
-/// own session; raises nothing and reads no catalogue.
+/// Whether a name that is not found may have been created while this node was down or unreachable. For a client's own
+/// session; raises nothing and reads no catalogue.
 pub fn may_lack_names() -> bool {
     let is_cut_off = || {
         let until = serving_state().map_or(NEVER, |it| it.lease_until.load(Ordering::Acquire));
@@ -129,21 +125,19 @@ fn is_of_a_client() -> bool {
 }
 
 fn has_client() -> bool {
-    // SAFETY: reads a variable of the backend.
+    // SAFETY: only this backend's main thread writes the variable.
     let is_backend = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
     is_backend && database::in_cluster_database() && !is_node_session()
 }
 
-/// A number for a request, from 1 on and unique in this life of the server.
+/// A number for a request, from 1 on and unique in this incarnation of the server.
 pub fn next_request() -> u64 {
-    serving_state()
-        .map_or(0, |serving_state| serving_state.requests.fetch_add(1, Ordering::Relaxed))
-        + 1
+    serving_state().map_or(0, |state| state.requests.fetch_add(1, Ordering::Relaxed)) + 1
 }
 
 /// What this node may do now.
 pub fn serving() -> Serving {
-    match serving_state().map_or(2, |serving_state| serving_state.serving.load(Ordering::Acquire)) {
+    match serving_state().map_or(2, |state| state.serving.load(Ordering::Acquire)) {
         0 => Serving::Unconfirmed,
         1 => Serving::Behind,
         3 => Serving::CaughtUp,
@@ -156,7 +150,7 @@ pub fn is_confirmed() -> bool {
     serving() != Serving::Unconfirmed
 }
 
-/// Whether it may do everything: a look at shared memory and at the clock.
+/// Whether this node serves managed tables. Reads only shared memory and the clock.
 pub fn is_serving() -> bool {
     serving() == Serving::Yes
         && has_lease()
@@ -164,60 +158,56 @@ pub fn is_serving() -> bool {
         && !unconfirmed_commits::may_lack_commits()
 }
 
-/// The same for clients: a node that joins serves only the member that brings it in.
+/// Whether this node serves managed tables to clients. A joining node serves only the member that adds it.
 pub fn serves_clients() -> bool {
     is_serving() && !is_joining() && !is_outside()
 }
 
 fn is_outside() -> bool {
-    serving_state()
-        .is_some_and(|serving_state| serving_state.is_outside.load(Ordering::Acquire) != 0)
+    serving_state().is_some_and(|state| state.is_outside.load(Ordering::Acquire) != 0)
 }
 
-/// Notes whether this server is in no cluster.
+/// Records whether this server is in no cluster.
 pub fn note_outside(is_outside: bool) {
-    if let Some(serving_state) = serving_state() {
-        serving_state.is_outside.store(is_outside.into(), Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.is_outside.store(is_outside.into(), Ordering::Release);
     }
 }
 
 fn is_joining() -> bool {
-    serving_state()
-        .is_some_and(|serving_state| serving_state.is_joining.load(Ordering::Acquire) != 0)
+    serving_state().is_some_and(|state| state.is_joining.load(Ordering::Acquire) != 0)
 }
 
-/// For the queue: whether the metadata log has this node as one that joins.
+/// Records whether the metadata log lists this node as joining. The DDL queue calls it.
 pub fn note_joining(is_joining: bool) {
-    if let Some(serving_state) = serving_state() {
-        serving_state.is_joining.store(is_joining.into(), Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.is_joining.store(is_joining.into(), Ordering::Release);
     }
 }
 
-/// Notes whether this node has a standby.
+/// Records whether this node has a standby.
 pub fn note_standby(is_there: bool) {
-    if let Some(serving_state) = serving_state() {
-        serving_state.has_standby.store(is_there.into(), Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.has_standby.store(is_there.into(), Ordering::Release);
     }
 }
 
-/// Notes whether the log may call a follower of this node in sync.
+/// Records whether the log may call a follower of this node in sync.
 pub fn note_follower_in_sync(is_there: bool) {
-    if let Some(serving_state) = serving_state() {
-        serving_state.has_follower_in_sync.store(is_there.into(), Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.has_follower_in_sync.store(is_there.into(), Ordering::Release);
     }
 }
 
-/// What [`note_follower_in_sync`] has noted.
+/// Whether the log may call a follower of this node in sync.
 pub fn has_follower_in_sync() -> bool {
-    serving_state().is_some_and(|serving_state| {
-        serving_state.has_follower_in_sync.load(Ordering::Acquire) != 0
-    })
+    serving_state().is_some_and(|state| state.has_follower_in_sync.load(Ordering::Acquire) != 0)
 }
 
-/// Notes what the libraries of all members can do.
+/// Records what the libraries of all members can do.
 pub fn note_version(version: LogVersion) {
-    if let Some(serving_state) = serving_state() {
-        serving_state.version.store(version.0, Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.version.store(version.0, Ordering::Release);
     }
 }
 
@@ -229,60 +219,58 @@ pub fn all_have(version: LogVersion) -> bool {
 
 /// Whether this node has a standby.
 pub fn has_standby() -> bool {
-    serving_state()
-        .is_some_and(|serving_state| serving_state.has_standby.load(Ordering::Acquire) != 0)
+    serving_state().is_some_and(|state| state.has_standby.load(Ordering::Acquire) != 0)
 }
 
-/// Whether clients are shut out because the log may give the place of this node, which has a
-/// standby, to that soon.
+/// Whether clients are fenced because the log may soon promote this node's standby.
 pub fn is_cut_off() -> bool {
-    let until = serving_state()
-        .map_or(NEVER, |serving_state| serving_state.lease_until.load(Ordering::Acquire));
+    let until = serving_state().map_or(NEVER, |state| state.lease_until.load(Ordering::Acquire));
     if !has_standby() || until == 0 || until == NEVER {
         return false;
     }
-    // A third of the time between the end of the lease and that moment.
+    // A third of the time between the end of the lease and the earliest promotion.
     let grace = settings::node_timeout() * 2 / 25;
     clock::now() > until.saturating_add(grace.as_millis() as u64)
 }
 
-/// For the queue: the node is about to ask to be active again.
+/// Records that this node is about to ask to be active again. The DDL queue calls it.
 pub fn note_return() {
-    if let Some(serving_state) = serving_state() {
-        let until = clock::now() + TIMEOUT_CUT_OFF.as_millis() as u64;
-        serving_state.returns_until.store(until, Ordering::Release);
+    if let Some(state) = serving_state() {
+        let until = clock::now() + LEASE_WAIT_TIMEOUT.as_millis() as u64;
+        state.returns_until.store(until, Ordering::Release);
     }
 }
 
-/// Waits, bounded, for the lease of a node that returns: other nodes list it as active a moment before it has one.
+/// Waits, with a timeout, for the lease of a node that returns: other nodes list it as active a moment before it has
+/// one.
 pub fn wait_for_return() {
     let until = serving_state().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
     while is_cut_off() && clock::now() < until {
-        wait_a_moment();
+        wait::pause(SERVING_POLL_INTERVAL);
     }
 }
 
-/// Shuts clients out for a time: another server may serve in this one's place.
+/// Fences clients for `time`, during which another server may serve in this one's place.
 pub fn fence_clients(time: Duration) {
-    if let Some(serving_state) = serving_state() {
+    if let Some(state) = serving_state() {
         let until = clock::now() + time.as_millis() as u64;
-        serving_state.fenced_until.fetch_max(until, Ordering::AcqRel);
+        state.fenced_until.fetch_max(until, Ordering::AcqRel);
     }
 }
 
-/// Lets them in again.
+/// Ends the fence of [`fence_clients`].
 pub fn unfence_clients() {
-    if let Some(serving_state) = serving_state() {
-        serving_state.fenced_until.store(0, Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.fenced_until.store(0, Ordering::Release);
     }
 }
 
-/// Whether another server is about to take this one's place, or has it.
+/// Whether another server is about to be promoted in this one's place, or has been.
 pub fn has_stepped_down() -> bool {
     serving_state().is_some_and(|it| clock::now() < it.fenced_until.load(Ordering::Acquire))
 }
 
-/// Whether clients are shut out. Raises nothing.
+/// Whether clients are fenced. Raises nothing.
 pub fn is_fenced() -> bool {
     has_stepped_down() || is_cut_off()
 }
@@ -292,17 +280,13 @@ fn has_lease() -> bool {
     if settings::lease_timeout().is_some_and(|lease| lease.is_zero()) {
         return true;
     }
-    serving_state().is_none_or(|serving_state| {
-        clock::now() < serving_state.lease_until.load(Ordering::Acquire)
-    })
+    serving_state().is_none_or(|state| clock::now() < state.lease_until.load(Ordering::Acquire))
 }
 
-/// Whether it has just been started or has returned, and has not heard of a majority yet.
+/// Whether this node has just started or returned, and has not heard from a majority yet.
 fn is_new() -> bool {
-    let has_never_had_a_lease = || {
-        serving_state()
-            .is_some_and(|serving_state| serving_state.lease_until.load(Ordering::Acquire) == 0)
-    };
+    let has_never_had_a_lease =
+        || serving_state().is_some_and(|state| state.lease_until.load(Ordering::Acquire) == 0);
     match serving() {
         Serving::Unconfirmed | Serving::CaughtUp => true,
         Serving::Behind => false,
@@ -310,10 +294,9 @@ fn is_new() -> bool {
     }
 }
 
-/// For the metadata worker's other thread: the lease has been renewed, or none is
-/// needed.
+/// Records that the lease is renewed, or with `None` that none is needed. The metadata worker's other thread calls it.
 pub fn renew_lease(until: Option<Instant>) {
-    /// `gate::suspended` at the previous renewal, which came before this lease was asked for.
+    /// `clock::suspended` at the previous renewal, which came before this lease was asked for.
     static SUSPENDED: AtomicU64 = AtomicU64::new(0);
     let now = clock::now();
     let end = until.map_or(NEVER, |until| {
@@ -323,44 +306,44 @@ pub fn renew_lease(until: Option<Instant>) {
         let slept = suspended.saturating_sub(SUSPENDED.swap(suspended, Ordering::Relaxed));
         (now + left).saturating_sub(slept).max(1)
     });
-    if let Some(serving_state) = serving_state() {
-        if serving_state.lease_until.load(Ordering::Acquire) <= clock::now() {
-            serving_state.lease_term.fetch_add(1, Ordering::AcqRel);
+    if let Some(state) = serving_state() {
+        if state.lease_until.load(Ordering::Acquire) <= clock::now() {
+            state.lease_term.fetch_add(1, Ordering::AcqRel);
         }
-        serving_state.lease_until.store(end, Ordering::Release);
+        state.lease_until.store(end, Ordering::Release);
     }
 }
 
 /// A number that stays the same for as long as this node has a lease without interruption, so that
 /// the others cannot have gone on without it. `None` while it has no lease.
 pub fn lease_term() -> Option<u64> {
-    let serving_state = serving_state().filter(|_| has_lease())?;
+    let state = serving_state().filter(|_| has_lease())?;
     let is_waived = settings::lease_timeout().is_some_and(|lease| lease.is_zero());
-    Some(if is_waived { 0 } else { serving_state.lease_term.load(Ordering::Acquire) })
+    Some(if is_waived { 0 } else { state.lease_term.load(Ordering::Acquire) })
 }
 
-/// For the queue: what this node may do from now on.
+/// Sets what this node may do from now on. The DDL queue calls it.
 pub fn set(serving: Serving) {
-    if let Some(serving_state) = serving_state() {
-        serving_state.serving.store(serving as u32, Ordering::Release);
+    if let Some(state) = serving_state() {
+        state.serving.store(serving as u32, Ordering::Release);
     }
 }
 
 /// How often this server has left a cluster, or become a member of a restored one, since its start.
 /// Raises nothing.
 pub fn identities_had() -> u64 {
-    serving_state().map_or(0, |serving_state| serving_state.identities.load(Ordering::Acquire))
+    serving_state().map_or(0, |state| state.identities.load(Ordering::Acquire))
 }
 
-/// It has: what processes remember of its identity is void.
+/// Records that this server has left or changed its cluster, which invalidates the identity that processes cache.
 pub fn note_new_identity() {
     unfence_clients();
-    if let Some(serving_state) = serving_state() {
-        serving_state.identities.fetch_add(1, Ordering::AcqRel);
+    if let Some(state) = serving_state() {
+        state.identities.fetch_add(1, Ordering::AcqRel);
     }
 }
 
-/// The server is being stopped.
+/// Stops serving managed tables because the server is shutting down.
 pub fn end_to_serve() {
     set(Serving::Unconfirmed);
 }
@@ -382,8 +365,7 @@ pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
     if serves_clients() || is_own_work() || !database::in_cluster_database() {
         return Ok(());
     }
-    // SAFETY: the caller's; a valid plan whose range table holds RangeTblEntry
-    // nodes.
+    // SAFETY: `statement` has a valid plan, whose range table holds RangeTblEntry nodes.
     let relations = unsafe {
         cells::<pg_sys::RangeTblEntry>((*(*statement).plannedstmt).rtable)
             .filter(|entry| (**entry).rtekind == pg_sys::RTEKind::RTE_RELATION)
@@ -393,7 +375,7 @@ pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
     check_relations(relations)
 }
 
-/// The same for COPY and TRUNCATE, which no executor starts.
+/// Refuses COPY and TRUNCATE of managed tables, which no executor starts, while this node has not caught up.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -402,8 +384,8 @@ pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> 
     if serves_clients() || is_own_work() {
         return Ok(());
     }
-    // SAFETY: the caller's; each arm casts to the struct that the tag names, and
-    // the grammar makes lists of RangeVar.
+    // SAFETY: `statement` is valid, each arm casts to the struct that the tag names, and the grammar makes lists of
+    // RangeVar.
     let relations = unsafe {
         match (*statement).type_ {
             NodeTag::T_CopyStmt => {
@@ -448,7 +430,6 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
 /// read old rows, and write rows that the cluster never gets. What the server holds can still be saved.
 fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
     let registry = registry()?;
-    let is_superuser = || session::is_superuser();
     let is_refused = |rel: &pg_sys::Oid| {
         registry.table_of(*rel).is_some()
             || registry.replicated_of(*rel).is_some() && !is_superuser()
@@ -462,29 +443,26 @@ fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
     .hint("Connect to a node of the cluster. A superuser can read this server's partitions in schema shardman_data, and its copies of replicated tables."))
 }
 
-/// Waits, bounded, for the end of a join: the node hears of it a moment after the member that has made it.
+/// Waits, with a timeout, for the end of a join: the node hears of it a moment after the member that has made it.
 fn wait_until_joined() -> Result<(), Report> {
-    let begun = Instant::now();
-    while is_joining() && !is_node_session() {
-        if begun.elapsed() > TIMEOUT_CUT_OFF {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-                "this node has not finished joining the cluster",
-            )
-            .detail("Its copies of replicated tables may lack rows.")
-            .hint("Use another node. If shardman.add_node() has failed, call it again."));
-        }
-        wait_a_moment();
+    let has_joined = || Ok(!is_joining() || is_node_session());
+    if wait::wait_until(LEASE_WAIT_TIMEOUT, SERVING_POLL_INTERVAL, has_joined)? {
+        return Ok(());
     }
-    Ok(())
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "this node has not finished joining the cluster",
+    )
+    .detail("Its copies of replicated tables may lack rows.")
+    .hint("Use another node. If shardman.add_node() has failed, call it again."))
 }
 
-/// Refused on a server that was removed from its cluster, or is a copy.
+/// Fails on a server that was removed from its cluster, or is a restored copy of a node.
 pub fn check_membership() -> Result<(), Report> {
     if serving() == Serving::Yes {
         return Ok(());
     }
-    // Whatever else is the matter with the log, that the node does not serve is told.
+    // For any other problem with the log, the caller reports that the node does not serve.
     let Ok(Err(refusal)) = log_client::try_ask(&Request::Fates(Vec::new())) else { return Ok(()) };
     let is_final = matches!(
         refusal,
@@ -504,18 +482,7 @@ pub fn check_membership() -> Result<(), Report> {
     Err(report)
 }
 
-/// Answers to cancel.
-fn wait_a_moment() {
-    // SAFETY: this process's latch.
-    unsafe {
-        let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
-        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, PAUSE_MS, pg_sys::PG_WAIT_EXTENSION);
-        pg_sys::ResetLatch(pg_sys::MyLatch);
-    }
-    pgrx::check_for_interrupts!();
-}
-
-/// Has a client wait, bounded, until the other nodes have recognised this server; an error if they do not.
+/// Has a client wait, with a timeout, until the other nodes have recognised this server; an error if they do not.
 /// Before that it may be a copy, which has the addresses and the credential of the original's cluster.
 pub fn wait_until_confirmed() -> Result<(), Report> {
     if is_confirmed() || !has_client() {
@@ -524,7 +491,7 @@ pub fn wait_until_confirmed() -> Result<(), Report> {
     wait_until_served().or_else(|refusal| if is_confirmed() { Ok(()) } else { Err(refusal) })
 }
 
-/// Waits, bounded, until this node may do everything; an error if it may not.
+/// Waits, with a timeout, until this node may do everything; an error if it may not.
 pub fn wait_until_served() -> Result<(), Report> {
     check_membership()?;
     let begun = Instant::now();
@@ -533,16 +500,18 @@ pub fn wait_until_served() -> Result<(), Report> {
     let goes_on = || {
         let timeout = match (is_new(), serving()) {
             _ if began_on_standby => Duration::ZERO,
-            (true, _) => TIMEOUT,
-            (false, Serving::Behind) => TIMEOUT_BEHIND,
-            _ if has_lease() && !is_fenced() && unconfirmed_commits::may_lack_commits() => TIMEOUT,
+            (true, _) => NODE_STARTUP_TIMEOUT,
+            (false, Serving::Behind) => SCHEMA_CATCH_UP_TIMEOUT,
+            _ if has_lease() && !is_fenced() && unconfirmed_commits::may_lack_commits() => {
+                NODE_STARTUP_TIMEOUT
+            }
             _ if has_lease() && !is_fenced() => Duration::ZERO,
-            _ => TIMEOUT_CUT_OFF,
+            _ => LEASE_WAIT_TIMEOUT,
         };
         begun.elapsed() < timeout
     };
     while goes_on() {
-        wait_a_moment();
+        wait::pause(SERVING_POLL_INTERVAL);
     }
     check_membership()?;
     let why = match serving() {
@@ -558,7 +527,7 @@ pub fn wait_until_served() -> Result<(), Report> {
             "It was started, and no majority of the nodes has confirmed that its schema is current."
         }
         Serving::CaughtUp => "No majority of the nodes has confirmed that its schema is current.",
-        Serving::Behind => "It applies changes of the schema that were made while it was away.",
+        Serving::Behind => "It is applying schema changes that were made while it was down.",
     };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
@@ -568,11 +537,12 @@ pub fn wait_until_served() -> Result<(), Report> {
     .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
 }
 
+/// The shared memory behind [`serving_state`].
 pub static SERVING_STATE: Shared<ServingState> =
-    // SAFETY: atomics.
+    // SAFETY: the struct consists of atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman standing", || 1) };
 
-/// How this node stands to the schema; `None` before the server has started up.
+/// This node's serving state; `None` before the server has started up.
 pub fn serving_state() -> Option<&'static ServingState> {
     SERVING_STATE.get()
 }

@@ -24,8 +24,7 @@ pub fn is_node_session() -> bool {
     if let Some(known) = IS_NODE_SESSION.get() {
         return known;
     }
-    // SAFETY: a syscache look-up by a NUL-terminated name in a transaction,
-    // and two reads of backend variables.
+    // SAFETY: a syscache lookup by a NUL-terminated name in a transaction, and two reads of backend variables.
     let known = unsafe {
         if pg_sys::MyBackendType != pg_sys::BackendType::B_BACKEND
             || !database::in_cluster_database()

@@ -29,7 +29,7 @@ pub static UNCONFIRMED: Shared<AtomicU64> =
 /// and needs no update of the extension's catalogue.
 pub const UNCONFIRMED_SETTING: &CStr = c"shardman.has_unconfirmed_commits";
 
-/// Defines that setting; once, at load.
+/// Defines [`UNCONFIRMED_SETTING`]. Called once, at load.
 #[allow(unsafe_code)]
 pub fn define_setting() {
     static UNUSED: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -83,13 +83,14 @@ pub fn may_lack_commits() -> bool {
         || replace(wanted, CONFIRMED).is_err_and(|later| later != CONFIRMED)
 }
 
+/// The value of `synchronous_standby_names`.
 #[allow(unsafe_code)]
 pub fn standby_names() -> String {
     // SAFETY: the setting's value is null or a C string, and is copied at once.
     unsafe { text_of(pg_sys::SyncRepStandbyNames) }
 }
 
-/// Whether `synchronous_standby_names` has a value that the keeper has set.
+/// Whether `synchronous_standby_names` has a value that the supervisor has set.
 pub(super) fn are_named_by_supervisor() -> bool {
     is_ours(&standby_names())
 }

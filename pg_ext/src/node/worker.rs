@@ -1,16 +1,15 @@
 //! What all background workers of the extension have in common.
 
-use pg::session;
 use std::cell::RefCell;
 use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::environment::{self, Setting};
-use pg::Report;
 use pg::compat::{self, raw};
 use pg::strings::text_of;
 use pg::transaction::in_transaction;
+use pg::{Report, session};
 use pgrx::bgworkers::{
     BackgroundWorker, BackgroundWorkerBuilder, BackgroundWorkerStatus, BgWorkerStartTime,
     DynamicBackgroundWorker, SignalWakeFlags,
@@ -20,13 +19,15 @@ use pgrx::prelude::*;
 use crate::catalog::ActingAs;
 use crate::settings;
 
-/// Registers a worker whose main function has this name. Called while the
-/// library is preloaded. One that ends is started again after a second.
+/// How long the postmaster waits before it restarts a permanent background worker that has ended.
+const WORKER_RESTART_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Registers a permanent worker whose main function is called `main`. Called while the library is preloaded.
 pub fn register(name: &str, main: &str) {
     register_from(name, main, BgWorkerStartTime::RecoveryFinished);
 }
 
-/// The same for one that runs on standbys, too.
+/// Registers a permanent worker that runs on standbys, too.
 pub fn register_everywhere(name: &str, main: &str) {
     register_from(name, main, BgWorkerStartTime::ConsistentState);
 }
@@ -37,12 +38,11 @@ fn register_from(name: &str, main: &str, start: BgWorkerStartTime) {
         .set_function(main)
         .enable_spi_access()
         .set_start_time(start)
-        .set_restart_time(Some(Duration::from_secs(1)))
+        .set_restart_time(Some(WORKER_RESTART_INTERVAL))
         .load();
 }
 
-/// Starts a worker of a kind beside those that are always there. `part` says what it is to do; none
-/// if the server has no worker to spare.
+/// Starts a dynamic worker, whose task is given by `part`. `None` if the server has no free worker slot.
 #[allow(unsafe_code)]
 pub fn start(name: &str, kind: &str, main: &str, part: &str) -> Option<DynamicBackgroundWorker> {
     let builder = BackgroundWorkerBuilder::new(name)
@@ -62,7 +62,7 @@ pub fn start(name: &str, kind: &str, main: &str, part: &str) -> Option<DynamicBa
     }
 }
 
-/// The main function of a worker that is always there. `work` returns when the worker is told to end.
+/// The main function of a permanent worker. `work` returns when a shutdown is requested.
 #[allow(unsafe_code)]
 pub fn run(work: fn()) {
     begin();
@@ -83,8 +83,8 @@ fn begin() {
     connect();
     REPLACED_PATH.set(Some(default_search_path()));
     fix_setting(environment::SEARCH_PATH);
-    // What such a worker notes can be found again. It must not wait for a standby that is
-    // lost: PostgreSQL's wait heeds none of these signals.
+    // What such a worker records can be found again. It must not wait for a standby that is lost: PostgreSQL's wait
+    // heeds none of these signals.
     fix_setting(("synchronous_commit", "local"));
 }
 
@@ -93,11 +93,12 @@ thread_local! {
     static REPLACED_PATH: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// The search path with which this process began, for users' functions. It is never empty, so it can be part of another.
+/// The search path with which this process began, for users' functions. It is never empty, so it can be part of
+/// another.
 #[allow(unsafe_code)]
 pub fn default_search_path() -> String {
     REPLACED_PATH.with_borrow(Clone::clone).unwrap_or_else(|| {
-        // SAFETY: guarded; the setting exists, and its value is copied at once.
+        // SAFETY: the setting exists, and its value is copied at once.
         let path = unsafe { text_of(pg_sys::GetConfigOptionResetString(c"search_path".as_ptr())) };
         if path.trim().is_empty() { "pg_catalog".into() } else { path }
     })
@@ -116,7 +117,7 @@ fn connect() {
 pub fn fix_setting((name, value): Setting) {
     let [name, value] = [name, value].map(|it| CString::new(it).expect("a constant without NUL"));
     let (context, source) = (pg_sys::GucContext::PGC_USERSET, pg_sys::GucSource::PGC_S_OVERRIDE);
-    // SAFETY: a guarded call that copies both strings.
+    // SAFETY: `name` and `value` are C strings, which PostgreSQL copies.
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
 }
 
@@ -135,7 +136,8 @@ pub fn begin_as_backend() {
 /// Set by SIGTERM or the postmaster's death, and never reset.
 static IS_SHUTDOWN_REQUESTED: AtomicBool = AtomicBool::new(false);
 
-/// Lets the worker finish its step, unless it waits for a lock: a prepared transaction keeps its locks during a shutdown.
+/// Lets the worker finish its step, unless it waits for a lock: a prepared transaction keeps its locks during a
+/// shutdown.
 #[allow(unsafe_code)]
 unsafe extern "C-unwind" fn on_sigterm(signal: i32) {
     IS_SHUTDOWN_REQUESTED.store(true, Ordering::Relaxed);
@@ -148,21 +150,20 @@ unsafe extern "C-unwind" fn on_sigterm(signal: i32) {
     }
 }
 
-/// Whether this worker has been told to end.
+/// Whether this worker has been asked to shut down.
 pub fn is_shutdown_requested() -> bool {
     IS_SHUTDOWN_REQUESTED.load(Ordering::Relaxed)
 }
 
-/// Reads the configuration files again if this worker has been told to, in no transaction.
-/// Whether it has.
+/// Reloads the configuration files after a SIGHUP, and returns whether it did. Must be called outside of a transaction.
 #[allow(unsafe_code)]
 pub fn reread_settings() -> bool {
-    let is_told = BackgroundWorker::sighup_received();
-    if is_told {
-        // SAFETY: between transactions, as the contract says.
+    let is_requested = BackgroundWorker::sighup_received();
+    if is_requested {
+        // SAFETY: a worker calls this on its main thread, between its transactions.
         unsafe { pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP) };
     }
-    is_told
+    is_requested
 }
 
 /// Waits until somebody wakes this worker, or for this time; false if it is to
@@ -183,12 +184,12 @@ pub fn has_ended(worker: &DynamicBackgroundWorker) -> bool {
     matches!(worker.pid(), Err(Stopped | PostmasterDied))
 }
 
-/// What failed last of what a worker does again and again.
+/// The last error of a task that a worker repeats.
 #[derive(Default)]
 pub struct LastError(Option<String>);
 
 impl LastError {
-    /// What was done, if it was. The same trouble is told once, not every time.
+    /// Returns the value of `done`, or logs its error unless that is the same as last time.
     pub fn note<R>(&mut self, what_failed: &str, done: Result<R, Report>) -> Option<R> {
         match done {
             Ok(value) => {

@@ -1,21 +1,21 @@
 //! What PostgreSQL gives a new table, and a leaf must not have.
 //!
-//! No role has rights on leaves, whatever default privileges their owner has given. A right on a leaf would outlast
-//! REVOKE on its table, and would not be subject to the table's policies.
+//! No role has privileges on leaves, whatever default privileges their owner has given. A privilege on a leaf would
+//! outlast REVOKE on its table, and would not be subject to the table's policies.
 //!
-//! A constraint that is NOT VALID is so on leaves, too. PostgreSQL takes a new table for empty, which a foreign leaf
-//! is not, and its planner would leave the leaf out where a condition contradicts the constraint.
+//! A constraint that is NOT VALID is so on leaves, too. PostgreSQL takes a new table for empty, which a remote
+//! partition is not, and its planner would leave the leaf out where a condition contradicts the constraint.
 #![allow(unsafe_code)]
 
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
-use pg::Report;
 use pg::relation::qualified_name;
 use pg::strings::text_of;
+use pg::{Report, transaction};
 use pgrx::pg_sys::NodeTag::{T_CreateForeignTableStmt, T_CreateStmt};
 use pgrx::prelude::*;
 
-use super::lookup::find;
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::{find_by_name, refresh_relation};
 use crate::catalog::{ActingAs, queries};
 use crate::txn::statement_snapshot::LatestHere;
 
@@ -26,7 +26,7 @@ pub struct CreatedLeaf {
 }
 
 impl CreatedLeaf {
-    /// `None` for any other statement.
+    /// The leaf that `statement` creates; `None` for any other statement.
     ///
     /// # Safety
     /// `statement` is a valid utility statement.
@@ -43,11 +43,10 @@ impl CreatedLeaf {
         schemas.contains(&leaf.schema.as_str()).then_some(leaf)
     }
 
-    /// Takes away its default rights, and the validation of constraints that are NOT VALID on its parent.
+    /// Takes away its default privileges, and the validation of constraints that are NOT VALID on its parent.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: guarded; makes the new relation visible.
-        unsafe { pg_sys::CommandCounterIncrement() };
-        let Some(leaf) = find(&self.schema, &self.name) else { return Ok(()) };
+        transaction::next_command();
+        let Some(leaf) = find_by_name(&self.schema, &self.name) else { return Ok(()) };
         keep_unvalidated(leaf)?;
         if !has_rights(leaf) {
             return Ok(());
@@ -57,7 +56,7 @@ impl CreatedLeaf {
     }
 }
 
-/// No statement of PostgreSQL takes the validation of a constraint back.
+/// Marks a leaf's constraints NOT VALID where its parent's are. PostgreSQL has no statement for that.
 fn keep_unvalidated(leaf: pg_sys::Oid) -> Result<(), Report> {
     // The parent's constraint may be newer than the transaction's snapshot.
     let _latest = LatestHere::begin();
@@ -69,11 +68,7 @@ fn keep_unvalidated(leaf: pg_sys::Oid) -> Result<(), Report> {
            AND own.convalidated AND NOT k.convalidated",
         &[leaf.into()],
     )?;
-    // SAFETY: guarded; the relation exists.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(leaf);
-        pg_sys::CommandCounterIncrement();
-    }
+    refresh_relation(leaf);
     Ok(())
 }
 
@@ -90,7 +85,7 @@ fn has_rights(rel: pg_sys::Oid) -> bool {
     !is_null
 }
 
-/// Takes away what roles were given on a new table by default: it gets the rights of another one.
+/// The statements that revoke the default privileges of a new table, which is to get those of another one.
 pub fn without_default_rights(table: &str) -> Result<Vec<String>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let statements = Spi::get_one_with_args::<Vec<String>>(
@@ -107,8 +102,8 @@ pub fn without_default_rights(table: &str) -> Result<Vec<String>, Report> {
     Ok(statements.unwrap_or_default())
 }
 
-/// Does that on this node alone. Afterwards the rights are noted as on a node without default privileges, so that
-/// the nodes' schemas are equal.
+/// Revokes the default privileges of a new table on this node alone. Its access control list is then stored as on a
+/// node without default privileges, so that the nodes' schemas are equal.
 pub fn take_default_rights(table: &str) -> Result<(), Report> {
     let statements = without_default_rights(table)?;
     if statements.is_empty() {

@@ -1,23 +1,18 @@
-//! FLIP: attaching a leaf to a parent that has unique indexes or foreign keys.
+//! Attaches a leaf to a parent that has unique indexes or foreign keys.
 //!
-//! PostgreSQL refuses it because it cannot know that the other side checks
-//! uniqueness. We do know: the key contains the distribution columns, and the
-//! owner of each leaf has the real index. So the parent's unique indexes are
-//! plain ones for the length of the statement. Foreign keys of the parent are
-//! there to be seen (see `foreign_keys`) and must not be cloned to leaves: they
-//! are of a kind meanwhile that PostgreSQL looks for nowhere. The rows come back in the same
-//! transaction; no other session ever sees them changed, and the changed index
-//! entries invalidate themselves.
-
-#![allow(unsafe_code)]
+//! PostgreSQL refuses that because it cannot know that the other side checks uniqueness. But the key contains the
+//! distribution columns, and the node of each partition has the real index. So the parent's unique indexes are plain
+//! ones for the length of the statement. Its foreign keys exist only to be seen (see `ddl::foreign_keys`) and must not
+//! be cloned to leaves, so meanwhile they have a kind that PostgreSQL ignores. The catalogue rows are restored in the
+//! same transaction; no other session sees them changed, and the changed index entries invalidate themselves.
 
 use pg::Report;
 use pgrx::prelude::*;
 
 use crate::catalog::queries;
+use crate::catalog::relation::refresh_relation;
 
-/// The unique indexes of a parent, made plain, and its foreign keys, made
-/// nothing, until [`Flip::back`].
+/// Keeps a parent's unique indexes plain and its foreign keys hidden until [`Flip::back`].
 #[must_use]
 pub struct Flip {
     parent: pg_sys::Oid,
@@ -27,15 +22,14 @@ pub struct Flip {
 }
 
 impl Flip {
-    /// Makes them plain. The caller holds a lock on the parent that keeps
-    /// others from using it.
+    /// Makes the unique indexes plain and hides the foreign keys. The caller has locked others out of the parent.
     pub fn over(parent: pg_sys::Oid) -> Result<Self, Report> {
-        let unique = found(
+        let unique = query_oids(
             "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
              WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisunique",
             parent,
         )?;
-        let primary = found(
+        let primary = query_oids(
             "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
              WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary",
             parent,
@@ -50,14 +44,14 @@ impl Flip {
         Ok(Flip { unique, primary, ..Flip::over_foreign_keys(parent)? })
     }
 
-    /// Foreign keys only, to attach a table that has the indexes.
+    /// Hides only the foreign keys, to attach a table that has the indexes.
     pub fn over_foreign_keys(parent: pg_sys::Oid) -> Result<Self, Report> {
         let foreign_keys = foreign_keys_of(parent)?;
         set_kind(parent, &foreign_keys, "t")?;
         Ok(Flip { parent, foreign_keys, unique: Vec::new(), primary: Vec::new() })
     }
 
-    /// Makes them what they were.
+    /// Restores the unique indexes and foreign keys.
     pub fn back(self) -> Result<(), Report> {
         set_kind(self.parent, &self.foreign_keys, "f")?;
         if self.unique.is_empty() {
@@ -72,13 +66,13 @@ impl Flip {
     }
 }
 
-fn found(query: &'static str, parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
+fn query_oids(query: &'static str, parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     Ok(queries::look_up(query, &[parent.into()])?.unwrap_or_default())
 }
 
-/// Those from and to the parent.
+/// The foreign keys from and to the parent.
 fn foreign_keys_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    found(
+    query_oids(
         "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_constraint
          WHERE contype OPERATOR(pg_catalog.=) 'f'
            AND (conrelid OPERATOR(pg_catalog.=) $1 OR confrelid OPERATOR(pg_catalog.=) $1)",
@@ -96,10 +90,6 @@ fn set_kind(parent: pg_sys::Oid, constraints: &[pg_sys::Oid], kind: &str) -> Res
         &[constraints.to_vec().into(), kind.into()],
     )?;
     // A row that was no foreign key before invalidates nothing by itself.
-    // SAFETY: the parent exists and is locked by the caller.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(parent);
-        pg_sys::CommandCounterIncrement();
-    }
+    refresh_relation(parent);
     Ok(())
 }

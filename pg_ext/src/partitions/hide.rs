@@ -1,16 +1,14 @@
-//! HIDE: DDL that PostgreSQL refuses on a parent with foreign leaves, or must
-//! not bring to any leaf.
+//! Hides leaves from DDL that PostgreSQL refuses on a parent with remote partitions, or that must reach no leaf.
 //!
 //! Under an ACCESS EXCLUSIVE lock on the parent the leaves' rows are taken out
 //! of pg_inherits, the stock statement runs over what is left, and the rows come
 //! back, all in one transaction. Not for statements that must reach those leaves
 //! too (ADD COLUMN and the like).
-#![allow(unsafe_code)]
 
-use pg::Report;
-use pg::locks;
+use pg::{Report, locks};
 use pgrx::prelude::*;
 
+use crate::catalog::relation::refresh_relation;
 use crate::catalog::{ActingAs, queries};
 
 /// Leaves of a parent, hidden until [`Hidden::show`].
@@ -21,12 +19,12 @@ pub struct Hidden {
 }
 
 impl Hidden {
-    /// Locks the parent ACCESS EXCLUSIVE and hides its foreign leaves.
+    /// Locks the parent ACCESS EXCLUSIVE and hides its remote partitions.
     pub fn hide(parent: pg_sys::Oid) -> Result<Self, Report> {
         Self::hide_kinds(parent, "f")
     }
 
-    /// The same with all its leaves.
+    /// Locks the parent ACCESS EXCLUSIVE and hides all its leaves.
     pub fn hide_all(parent: pg_sys::Oid) -> Result<Self, Report> {
         Self::hide_kinds(parent, "rpf")
     }
@@ -47,11 +45,12 @@ impl Hidden {
             let leaves = hidden.map(|row| row.get::<pg_sys::Oid>(1));
             Ok(leaves.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
         })?;
-        invalidate(parent);
+        refresh_relation(parent);
         Ok(Hidden { parent, leaves })
     }
 
-    /// They are about to be dropped: their defaults keep no sequence from going with its column.
+    /// Keeps the defaults of hidden leaves, which are about to be dropped, from blocking the drop of a column's
+    /// sequence.
     pub fn release_defaults(&self) -> Result<(), Report> {
         queries::write(
             "DELETE FROM pg_catalog.pg_depend AS d USING pg_catalog.pg_attrdef AS a
@@ -62,7 +61,7 @@ impl Hidden {
         )
     }
 
-    /// Drops them, after they were shown.
+    /// Drops the hidden leaves, after [`Hidden::show`].
     pub fn drop_leaves(&self) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         let names = Spi::get_one_with_args::<String>(
@@ -78,7 +77,7 @@ impl Hidden {
         }
     }
 
-    /// Shows them again.
+    /// Makes the hidden leaves partitions of their parent again.
     pub fn show(&self) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         Spi::run_with_args(
@@ -86,15 +85,7 @@ impl Hidden {
              SELECT leaf, $1, 1, false FROM pg_catalog.unnest($2) AS leaf",
             &[self.parent.into(), self.leaves.clone().into()],
         )?;
-        invalidate(self.parent);
+        refresh_relation(self.parent);
         Ok(())
-    }
-}
-
-fn invalidate(parent: pg_sys::Oid) {
-    // SAFETY: the parent exists and is locked by us.
-    unsafe {
-        pg_sys::CacheInvalidateRelcacheByRelid(parent);
-        pg_sys::CommandCounterIncrement();
     }
 }

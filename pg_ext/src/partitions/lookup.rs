@@ -1,18 +1,15 @@
 //! The leaves of one partition on this node.
-#![allow(unsafe_code)]
-
-use pg::locks;
-use std::ffi::CString;
 
 use cluster::identifier::quote_identifier;
 use cluster::rebalance::Relocation;
 use cluster::sharding::{LeafName, SecondLevel};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::relation::{printed_name, qualified_name};
-use pg::{Report, strings};
+use pg::rows::{self, Required};
+use pg::{Report, locks, syscache};
 use pgrx::prelude::*;
 
-use crate::catalog::relation::no_such_table;
+use crate::catalog::relation::{find_by_name, no_such_table};
 use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
 use crate::node::identity::my_identity;
 
@@ -23,33 +20,33 @@ pub struct Leaf {
     pub parent: pg_sys::Oid,
     /// Storage parameters.
     pub options: Vec<String>,
-    /// Its present leaf here.
+    /// The leaf's current OID on this node.
     pub oid: pg_sys::Oid,
-    /// Unqualified.
+    /// The leaf's unqualified name.
     pub name: String,
     /// The first distribution column.
     pub key: String,
 }
 
 impl Leaf {
-    /// Qualified by a schema, as SQL.
+    /// The leaf's name in `schema`, as SQL.
     pub fn within(&self, schema: &str) -> String {
         format!("{schema}.{}", quote_identifier(&self.name))
     }
 
-    /// The same with quotes only where PostgreSQL puts them.
+    /// The leaf's name in `schema`, quoted only where PostgreSQL would quote it.
     pub fn within_unquoted(&self, schema: &str) -> String {
         format!("{schema}.{}", pgrx::spi::quote_identifier(&self.name))
     }
 
-    /// The index of the copy that finds rows which no primary key tells apart, while
-    /// it catches up. Unqualified; needs no quotes.
+    /// The name of the index by which a transfer target without a primary key finds rows while it catches up. It is
+    /// unqualified and needs no quotes.
     pub fn finder(&self) -> String {
         let name = LeafName::parse(&self.name);
         name.map(|leaf| format!("find_{}_{}", leaf.table, leaf.partition)).unwrap_or_default()
     }
 
-    /// The ranges that it is partitioned by, if it is.
+    /// The ranges into which the leaf is divided, if any.
     pub fn second_level(&self) -> Result<Option<SecondLevel>, Report> {
         LeafName::parse(&self.name).map_or(Ok(None), |leaf| ranges::of(leaf.table))
     }
@@ -67,12 +64,12 @@ pub fn leaves_of(group: TableId, partition: PartitionNumber) -> Result<Vec<Leaf>
     tables.map(|table| leaf_in(table, partition)).collect()
 }
 
-/// The leaf of one of these tables.
+/// The leaf of one partition of a table.
 pub fn leaf_of(table: TableId, partition: PartitionNumber) -> Result<Leaf, Report> {
     leaf_in(registry()?.table(table).ok_or_else(|| no_such_table(table))?, partition)
 }
 
-/// The real leaves of a table.
+/// The local partitions of a table.
 pub fn leaves_here(table: TableId) -> Result<Vec<Leaf>, Report> {
     let registry = registry()?;
     let Some(table) = registry.table(table) else { return Ok(Vec::new()) };
@@ -88,7 +85,7 @@ pub fn partitions_here(group: TableId) -> Result<Vec<PartitionNumber>, Report> {
 }
 
 fn leaf_in(table: &ShardedTable, partition: PartitionNumber) -> Result<Leaf, Report> {
-    let (oid, name) = child(table.rel, partition)?;
+    let (oid, name) = find_child(table.rel, partition)?;
     let options = table.leaf_options.clone();
     let key = table.distribution_columns.first().cloned().unwrap_or_default();
     Ok(Leaf { parent: table.rel, options, oid, name, key })
@@ -120,30 +117,23 @@ pub fn partition_of(part_name: &str) -> Result<(TableId, PartitionNumber, NodeId
     }
 }
 
-/// The same for a move.
+/// The leaves of the partition that a move relocates.
 pub fn leaves(relocation: &Relocation) -> Result<Vec<Leaf>, Report> {
     leaves_of(relocation.group, relocation.partition)
 }
 
-fn child(parent: pg_sys::Oid, partition: PartitionNumber) -> Result<(pg_sys::Oid, String), Report> {
+fn find_child(
+    parent: pg_sys::Oid,
+    partition: PartitionNumber,
+) -> Result<(pg_sys::Oid, String), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::connect(|client| -> Result<Vec<(pg_sys::Oid, String)>, Report> {
-        let rows = client.select(
-            "SELECT c.oid, c.relname::pg_catalog.text
+    let found = rows::select::<(pg_sys::Oid, String)>(
+        "SELECT c.oid, c.relname::pg_catalog.text
              FROM pg_catalog.pg_inherits AS i
                   JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
              WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
-            None,
-            &[parent.into()],
-        )?;
-        let mut found = Vec::new();
-        for row in rows {
-            if let (Some(oid), Some(name)) = (row.get(1)?, row.get::<String>(2)?) {
-                found.push((oid, name));
-            }
-        }
-        Ok(found)
-    })?;
+        &[parent.into()],
+    )?;
     let is_it = |name: &str| LeafName::parse(name).is_some_and(|leaf| leaf.partition == partition);
     found.into_iter().find(|(_, name)| is_it(name)).ok_or_else(|| {
         Report::new(
@@ -155,13 +145,7 @@ fn child(parent: pg_sys::Oid, partition: PartitionNumber) -> Result<(pg_sys::Oid
 
 /// A relation by schema and name.
 pub fn find(schema: &str, name: &str) -> Option<pg_sys::Oid> {
-    let (schema, name) = (CString::new(schema).ok()?, CString::new(name).ok()?);
-    // SAFETY: syscache look-ups by NUL-terminated names.
-    let oid = unsafe {
-        let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
-        pg_sys::get_relname_relid(name.as_ptr(), namespace)
-    };
-    (oid != pg_sys::InvalidOid).then_some(oid)
+    find_by_name(schema, name)
 }
 
 /// The owner of a relation.
@@ -171,22 +155,20 @@ pub fn owner_of(rel: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
         "SELECT relowner FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
         &[rel.into()],
     )?;
-    Ok(owner.unwrap_or(pg_sys::InvalidOid))
+    owner.required("the owner of a relation")
 }
 
 /// A role as SQL.
 pub fn role_name(role: pg_sys::Oid) -> String {
-    // SAFETY: a palloc'd name; an unknown role raises.
-    let name = unsafe { strings::text_of(pg_sys::GetUserNameFromId(role, false)) };
-    quote_identifier(&name)
+    quote_identifier(&syscache::role_name(role))
 }
 
-/// Locks the leaves alone.
+/// Locks the leaves of a moving partition, but not their parents.
 pub fn lock_leaves(relocation: &Relocation, timeout_ms: u32, mode: u32) -> Result<(), Report> {
     lock_all(leaves(relocation)?.iter().map(|leaf| leaf.oid), timeout_ms, mode)
 }
 
-/// Locks relations in this mode, waiting so long for each.
+/// Locks relations in `mode`, waiting at most `timeout_ms` for each.
 pub fn lock_all(
     relations: impl Iterator<Item = pg_sys::Oid>,
     timeout_ms: u32,

@@ -1,14 +1,14 @@
-//! Attaching a foreign leaf without the parent's row triggers: a copy on it would
-//! fire on the coordinator as well as where the row is, and foreign tables cannot have
-//! constraint triggers.
+//! Attaching a remote partition without the parent's row triggers: a copy on it would fire on the coordinator as well
+//! as where the row is, and foreign tables cannot have constraint triggers.
 
 use pg::Report;
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
+use crate::catalog::relation::refresh_relation;
 
-/// The row triggers of a parent, statement triggers until [`RowTriggers::back`].
-/// No other session sees them so: the parent is locked.
+/// Disguises the row triggers of a parent as statement triggers until [`RowTriggers::back`]. No other session sees
+/// that, because the parent is locked.
 #[must_use]
 pub struct RowTriggers {
     parent: pg_sys::Oid,
@@ -16,8 +16,7 @@ pub struct RowTriggers {
 }
 
 impl RowTriggers {
-    /// Makes PostgreSQL leave them out. The caller holds a lock on the parent that
-    /// keeps others from using it.
+    /// Keeps PostgreSQL from cloning the row triggers. The caller has locked others out of the parent.
     pub fn hide(parent: pg_sys::Oid) -> Result<Self, Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         let triggers = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
@@ -31,13 +30,12 @@ impl RowTriggers {
         Ok(hidden)
     }
 
-    /// Makes them what they were.
+    /// Restores the row triggers.
     pub fn back(self) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         self.set("tgtype OPERATOR(pg_catalog.+) 1::pg_catalog.int2")
     }
 
-    #[allow(unsafe_code)]
     fn set(&self, value: &str) -> Result<(), Report> {
         if self.triggers.is_empty() {
             return Ok(());
@@ -49,11 +47,7 @@ impl RowTriggers {
             ),
             &[self.triggers.clone().into()],
         )?;
-        // SAFETY: the parent exists and is locked.
-        unsafe {
-            pg_sys::CacheInvalidateRelcacheByRelid(self.parent);
-            pg_sys::CommandCounterIncrement();
-        }
+        refresh_relation(self.parent);
         Ok(())
     }
 }

@@ -2,8 +2,7 @@
 #![allow(unsafe_code)]
 
 use cluster::identifier::quote_identifier;
-use pg::Report;
-use pg::strings::text_of;
+use pg::{Report, locks, session, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -17,15 +16,11 @@ pub struct SchemaRights {
 }
 
 impl SchemaRights {
-    /// Grants them, unless the user needs no grant.
+    /// Grants the privilege, unless the user is a superuser.
     pub fn borrow() -> Result<Self, Report> {
-        // SAFETY: reads backend state and the syscache.
-        let user = unsafe {
-            let user = pg_sys::GetUserId();
-            (!pg_sys::superuser_arg(user)).then(|| text_of(pg_sys::GetUserNameFromId(user, false)))
-        };
+        let user = (!session::is_superuser()).then(|| syscache::role_name(session::user_id()));
         if user.is_some() {
-            take_turn();
+            lock_leaf_schema();
         }
         let rights = SchemaRights { user };
         rights.run("GRANT", "TO")?;
@@ -49,13 +44,10 @@ impl SchemaRights {
     }
 }
 
-/// Waits for other transactions that have borrowed the rights. GRANT takes no lock on a schema, and fails if another
-/// one commits meanwhile; not every borrower holds the DDL lock.
-fn take_turn() {
-    const MODE: i32 = pg_sys::ShareUpdateExclusiveLock as i32;
-    // SAFETY: guarded calls in a transaction; the lock ends with it or with its savepoint.
-    unsafe {
-        let schema = pg_sys::get_namespace_oid(c"shardman_data".as_ptr(), false);
-        pg_sys::LockDatabaseObject(pg_sys::NamespaceRelationId, schema, 0, MODE);
-    }
+/// Waits for other transactions that have borrowed the privileges. GRANT takes no lock on a schema, and fails if
+/// another one commits meanwhile; not every borrower holds the DDL lock.
+fn lock_leaf_schema() {
+    // SAFETY: the name is a C string, and a missing schema raises an error.
+    let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_data".as_ptr(), false) };
+    locks::lock_object(pg_sys::NamespaceRelationId, schema, pg_sys::ShareUpdateExclusiveLock);
 }

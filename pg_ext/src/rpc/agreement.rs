@@ -1,5 +1,5 @@
-//! Which user-made functions, operators, types and text search configurations do the same on every node, so that statements
-//! that call them may run there.
+//! Which user-made functions, operators, types and text search configurations do the same on every node, so that
+//! statements that call them may run there.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use fdw::session;
-use pg::Report;
 use pg::compat::TEXT_SEARCH_CONFIGURATIONS;
+use pg::{Report, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::SysCacheIdentifier::{
     CASTSOURCETARGET, COLLOID, CONSTROID, ENUMOID, OPEROID, PROCOID, TSCONFIGMAP, TSDICTOID,
@@ -19,8 +19,8 @@ use pgrx::prelude::*;
 use super::peers;
 use crate::catalog::queries;
 
-/// How long an answer of the other nodes holds: their objects may be changed without this one.
-const HOLDS: Duration = Duration::from_secs(1);
+/// How long a backend trusts the other nodes' digests of an object, which may be changed there alone.
+const REMOTE_DIGEST_LIFETIME: Duration = Duration::from_secs(1);
 
 /// An object's kind and name, as `shardman.definition_digest` takes them.
 type Named = (&'static str, String);
@@ -36,12 +36,12 @@ struct Answer {
 type Own = Option<(Named, String)>;
 
 thread_local! {
-    /// By catalogue and OID; empty after any such object has changed.
+    /// This node's objects by catalogue and OID; cleared when any such object changes.
     static OWN: RefCell<HashMap<(pg_sys::Oid, pg_sys::Oid), Own>> = RefCell::default();
     static ANSWERS: RefCell<HashMap<Named, Answer>> = RefCell::default();
 }
 
-/// Has changes of such objects noticed; once, at load.
+/// Registers the callbacks that clear the cache of digests. Called once, at load.
 pub fn init() {
     for cache in [
         PROCOID,
@@ -54,7 +54,7 @@ pub fn init() {
         COLLOID,
         CASTSOURCETARGET,
     ] {
-        // SAFETY: guarded; a plain function that only forgets what is known.
+        // SAFETY: a plain function that only forgets what is known.
         unsafe {
             let nothing = pg_sys::Datum::from(0usize);
             pg_sys::CacheRegisterSyscacheCallback(cache as i32, Some(forget), nothing);
@@ -78,7 +78,7 @@ pub fn is_agreed_on(catalog: pg_sys::Oid, object: pg_sys::Oid) -> bool {
 
 fn look_up(catalog: pg_sys::Oid, object: pg_sys::Oid) -> Result<bool, Report> {
     let Some((named, own)) = own(catalog, object)? else { return Ok(false) };
-    Ok(others_have(named)?.is_some_and(|digest| digest == own))
+    Ok(common_remote_digest(named)?.is_some_and(|digest| digest == own))
 }
 
 fn own(catalog: pg_sys::Oid, object: pg_sys::Oid) -> Result<Own, Report> {
@@ -101,8 +101,7 @@ fn name_of(catalog: pg_sys::Oid, object: pg_sys::Oid) -> Result<Option<Named>, R
         pg_sys::OperatorRelationId => ("operator", object),
         TEXT_SEARCH_CONFIGURATIONS => ("text search configuration", object),
         pg_sys::TypeRelationId => {
-            // SAFETY: a catalogue look-up; 0 for what is no array.
-            let element = unsafe { pg_sys::get_element_type(object) };
+            let element = syscache::element_type(object);
             ("type", if element == pg_sys::InvalidOid { object } else { element })
         }
         _ => return Ok(None),
@@ -114,7 +113,7 @@ fn name_of(catalog: pg_sys::Oid, object: pg_sys::Oid) -> Result<Option<Named>, R
     Ok(name.map(|name| (kind, name)))
 }
 
-fn others_have(named: Named) -> Result<Option<String>, Report> {
+fn common_remote_digest(named: Named) -> Result<Option<String>, Report> {
     let known = ANSWERS.with_borrow(|answers| answers.get(&named).cloned());
     if let Some(known) = known
         && Instant::now() < known.until
@@ -131,7 +130,7 @@ fn others_have(named: Named) -> Result<Option<String>, Report> {
     }
     digests.dedup();
     let digest = if digests.len() == 1 { digests.remove(0) } else { None };
-    let answer = Answer { until: Instant::now() + HOLDS, digest: digest.clone() };
+    let answer = Answer { until: Instant::now() + REMOTE_DIGEST_LIFETIME, digest: digest.clone() };
     ANSWERS.with_borrow_mut(|answers| answers.insert(named, answer));
     Ok(digest)
 }

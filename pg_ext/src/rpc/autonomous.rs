@@ -1,4 +1,4 @@
-//! Talking to another server outside of any transaction.
+//! Autonomous connections: queries on another server outside of the current transaction.
 #![allow(unsafe_code)]
 
 use std::time::{Duration, Instant};
@@ -8,6 +8,7 @@ use cluster::ddl::NodeCommand;
 use cluster::metadata::NodeRecord;
 use fdw::session::{AutonomousConnection as Connection, Login};
 use pg::json::to_json;
+use pg::rows::TextRow;
 use pg::{Report, session};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
@@ -19,7 +20,7 @@ use crate::node::credential::credentials;
 use crate::node::identity::my_identity;
 use crate::node::session_kind::NODE_ROLE;
 
-/// A connection of its own.
+/// A connection to another server that takes no part in the current transaction.
 pub struct AutonomousConnection {
     connection: Connection,
 }
@@ -30,7 +31,7 @@ impl AutonomousConnection {
         Self::open_within(address, None)
     }
 
-    /// Logs in as [`Dialog::open`] does. `timeout` is for logging in and for each query.
+    /// Logs in as [`Self::open`] does. `timeout` applies to the login and to each query.
     pub fn open_within(address: &Address, timeout: Option<Duration>) -> Result<Self, Report> {
         let user = address.user.clone().unwrap_or_else(session::current_user);
         let mut passwords: Vec<_> = address.password.clone().into_iter().collect();
@@ -47,13 +48,13 @@ impl AutonomousConnection {
         Self::checked(member, None)
     }
 
-    /// The same; `bound` is for logging in and for each query.
-    pub fn open_member_session_within(member: &Member, bound: Duration) -> Result<Self, Report> {
-        Self::checked(member, Some(bound))
+    /// Logs in as [`Self::open_member_session`] does. `timeout` applies to the login and to each query.
+    pub fn open_member_session_within(member: &Member, timeout: Duration) -> Result<Self, Report> {
+        Self::checked(member, Some(timeout))
     }
 
-    fn checked(member: &Member, bound: Option<Duration>) -> Result<Self, Report> {
-        let mut session = Self::as_node_role(&member.connstr, &member.name, bound)?;
+    fn checked(member: &Member, timeout: Option<Duration>) -> Result<Self, Report> {
+        let mut session = Self::as_node_role(&member.connstr, &member.name, timeout)?;
         session.check_member(member)?;
         if member.id == my_identity()?.node_id {
             session.check_is_here()?;
@@ -74,7 +75,7 @@ impl AutonomousConnection {
         Ok((!takes_part).then_some(state))
     }
 
-    /// Fails, with an error that passes, unless the other end [is recognised](Self::is_recognised).
+    /// Fails with a transient error unless the other end [is recognised](Self::is_recognised).
     pub fn if_recognised(mut self, member: &Member) -> Result<Self, Report> {
         let Some(state) = self.state_outside_the_log()? else { return Ok(self) };
         Err(Report::new(
@@ -90,12 +91,12 @@ impl AutonomousConnection {
         self.check_identity(member.id, &(member.system_identifier.0 as i64).to_string())
     }
 
-    /// The same for a node that has been removed, of which only the id is left.
+    /// Fails unless the other end is the server of a removed node, of which only the id is known.
     pub fn check_former_member(&mut self, node: NodeId) -> Result<(), Report> {
         self.check_identity(node, "(pg_catalog.pg_control_system()).system_identifier")
     }
 
-    /// `system_identifier` is an expression.
+    /// Fails unless the other end has this identity. `system_identifier` is an SQL expression.
     fn check_identity(&mut self, node: NodeId, system_identifier: &str) -> Result<(), Report> {
         let cluster = &my_identity()?.cluster_id;
         self.rows(&format!(
@@ -115,8 +116,7 @@ impl AutonomousConnection {
         Ok(started == format!("{here:016x}"))
     }
 
-    /// Refused if the other end is another server than this one: that which this one
-    /// is a copy of.
+    /// Fails if the other end is another server, namely the one of which this server is a copy.
     fn check_is_here(&mut self) -> Result<(), Report> {
         if self.leads_here()? {
             return Ok(());
@@ -124,12 +124,18 @@ impl AutonomousConnection {
         Err(Report::new(
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             "another server runs at this node's address",
-        ))
+        )
+        .detail("This server may be a copy of that one.")
+        .hint("Check this node's address in shardman.nodes."))
     }
 
     /// Logs in as the node role to whatever server runs at an address.
-    pub fn open_session_within(connstr: &str, name: &str, bound: Duration) -> Result<Self, Report> {
-        Self::as_node_role(connstr, name, Some(bound))
+    pub fn open_session_within(
+        connstr: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Self, Report> {
+        Self::as_node_role(connstr, name, Some(timeout))
     }
 
     /// Logs in to a server that has adopted its identity, as the node role.
@@ -137,10 +143,10 @@ impl AutonomousConnection {
         Self::as_node_role(&node.connstr, &node.name, None)
     }
 
-    fn as_node_role(connstr: &str, name: &str, bound: Option<Duration>) -> Result<Self, Report> {
+    fn as_node_role(connstr: &str, name: &str, timeout: Option<Duration>) -> Result<Self, Report> {
         let passwords = credentials()?.into_iter().map(|it| it.0).collect();
         let user = NODE_ROLE.to_string_lossy().into_owned();
-        Self::login(&Address::parse(connstr)?, name.to_owned(), user, passwords, true, bound)
+        Self::login(&Address::parse(connstr)?, name.to_owned(), user, passwords, true, timeout)
     }
 
     fn login(
@@ -149,11 +155,11 @@ impl AutonomousConnection {
         user: String,
         passwords: Vec<String>,
         has_credential: bool,
-        bound: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<Self, Report> {
         let Address { host, port, tls, dbname, .. } = address.clone();
         let login = Login { name, host, port, tls, dbname, user, passwords, has_credential };
-        Ok(AutonomousConnection { connection: Connection::open(login, bound)? })
+        Ok(AutonomousConnection { connection: Connection::open(login, timeout)? })
     }
 
     /// Keeps what is said next out of the other server's log and `pg_stat_activity`.
@@ -162,7 +168,7 @@ impl AutonomousConnection {
     }
 
     /// The rows of a query as text.
-    pub fn rows(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Report> {
+    pub fn rows(&mut self, sql: &str) -> Result<Vec<TextRow>, Report> {
         Ok(self.connection.query(sql)?)
     }
 
@@ -171,14 +177,13 @@ impl AutonomousConnection {
         Ok(self.connection.send(sql)?)
     }
 
-    /// The rows of a query that was sent. Answers to cancel; past the deadline the
-    /// connection is of no more use.
+    /// The rows of a query that was sent. The wait can be canceled; past the deadline the connection is of no more use.
     pub fn receive(
         &self,
         ticket: u64,
         sql: &str,
         deadline: Option<Instant>,
-    ) -> Result<Vec<Vec<Option<String>>>, Report> {
+    ) -> Result<Vec<TextRow>, Report> {
         Ok(self.connection.receive(ticket, sql, deadline)?)
     }
 

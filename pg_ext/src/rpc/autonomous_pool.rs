@@ -1,4 +1,4 @@
-//! Sessions with members that background work keeps from one time to the next.
+//! Autonomous connections to members, which a background worker keeps between its rounds.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use super::autonomous::AutonomousConnection;
 use super::peers;
 use crate::catalog::Member;
 
-/// One for each member, at the address that it had when it was opened.
+/// One connection for each member, with the address at which it was opened.
 #[derive(Default)]
 pub struct AutonomousPool(HashMap<NodeId, (String, AutonomousConnection)>);
 
@@ -26,7 +26,7 @@ impl AutonomousPool {
         self.find(member.id).ok_or_else(|| peers::no_such_node(member.id))
     }
 
-    /// Whether there is one.
+    /// Whether there is a connection to the member at its current address.
     pub fn has(&self, member: &Member) -> bool {
         self.0.get(&member.id).is_some_and(|(connstr, _)| *connstr == member.connstr)
     }
@@ -36,14 +36,14 @@ impl AutonomousPool {
         self.0.get_mut(&node).map(|(_, connection)| connection)
     }
 
-    /// Closes all but those with these members at their present addresses.
+    /// Closes all connections except those to `members` at their current addresses.
     pub fn keep_only(&mut self, members: &[Member]) {
         self.0.retain(|node, (connstr, _)| {
             members.iter().any(|member| member.id == *node && member.connstr == *connstr)
         });
     }
 
-    /// Closes one.
+    /// Closes the connection to a node.
     pub fn close(&mut self, node: NodeId) {
         self.0.remove(&node);
     }

@@ -1,9 +1,8 @@
-//! An effective user that outlasts its transaction.
+//! The session-level effective user of a node session, which outlasts its transaction.
 //!
-//! A node's session mostly works for one user, statement after statement. Told
-//! once, the user stays in force, with the settings that go with it
-//! (`told_settings`), until a transaction fails or something else is told: a
-//! statement then needs no command in front of it.
+//! A node session mostly works for one user, statement after statement. Once sent, the user stays in force with its
+//! settings (`forwarded_settings`), until a transaction fails or another user is sent. A statement then needs no
+//! command in front of it.
 //!
 //! Between transactions the user is the current one, as after SET ROLE; no
 //! security context may be in force when a transaction begins. [`resume`] puts it
@@ -24,14 +23,14 @@ use pgrx::prelude::*;
 use super::forwarded_settings::{self, Setting};
 use super::node_session::{act_as, begin_transaction, leave_user};
 
-/// How the session stands between transactions.
+/// The state of the effective user between transactions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Users are told transaction by transaction.
+    /// The user is sent with each transaction.
     None,
-    /// This role stays.
+    /// This role is the session-level effective user.
     Stays(pg_sys::Oid),
-    /// One stayed up to a transaction that failed.
+    /// A failed transaction has ended the session-level effective user.
     Lost,
 }
 
@@ -41,7 +40,7 @@ thread_local! {
     static IS_IN_FORCE: Cell<bool> = const { Cell::new(false) };
     /// Some role has changed since the name was looked up.
     static IS_STALE: Cell<bool> = const { Cell::new(false) };
-    /// Its name, as the sender has said it.
+    /// The name of the session-level effective user, as it was sent.
     static NAME: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
@@ -57,7 +56,7 @@ pub fn init() {
     }
 }
 
-/// The user that was just put in force is to stay, with these settings.
+/// Makes the user that was just put in force the session-level one, with these settings.
 pub fn stay(user: &str, mut settings: Vec<Setting>) -> Result<(), Report> {
     let mut context = 0;
     let mut role = pg_sys::InvalidOid;
@@ -73,7 +72,7 @@ pub fn stay(user: &str, mut settings: Vec<Setting>) -> Result<(), Report> {
     forwarded_settings::put_in_force(settings)
 }
 
-/// From now on users are told transaction by transaction.
+/// Ends the session-level effective user: from now on the user is sent with each transaction.
 pub fn forget() {
     STATE.set(State::None);
     IS_IN_FORCE.set(false);
@@ -135,7 +134,7 @@ unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32,
     IS_STALE.set(true);
 }
 
-/// A plain-old frame.
+/// The transaction callback that keeps the effective user, or loses it at an abort. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,

@@ -1,5 +1,4 @@
-//! The settings of the client's session, as the node that it is connected to tells
-//! them, in force here for what that node sends.
+//! The settings of the client's session, which the coordinator forwards and which apply here to what it sends.
 //!
 //! They stay from transaction to transaction, and nothing else does: what a function
 //! has set here is undone when its transaction ends. On one server it would stay, but
@@ -19,18 +18,17 @@ use pgrx::prelude::*;
 pub type Setting = (CString, CString);
 
 thread_local! {
-    /// What is to be in force.
+    /// The settings that the coordinator has forwarded last.
     static FORWARDED: RefCell<Vec<Setting>> = const { RefCell::new(Vec::new()) };
-    /// The names of all that has ever been told. Which of it is in force now hangs on
-    /// savepoints.
+    /// The names of all settings that were ever forwarded. Which of them are in force depends on savepoints.
     static KNOWN: RefCell<Vec<CString>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Puts settings in force, and ends those that were told before and are not among them.
+/// Puts settings in force, and resets those that were forwarded before and are not among them.
 pub fn put_in_force(settings: Vec<Setting>) -> Result<(), Report> {
-    let is_told = |name: &CString| settings.iter().any(|(told, _)| told == name);
-    let ended: Vec<_> =
-        KNOWN.with_borrow(|known| known.iter().filter(|name| !is_told(name)).cloned().collect());
+    let is_forwarded = |name: &CString| settings.iter().any(|(forwarded, _)| forwarded == name);
+    let ended: Vec<_> = KNOWN
+        .with_borrow(|known| known.iter().filter(|name| !is_forwarded(name)).cloned().collect());
     for name in ended {
         set(&name, None);
     }
@@ -60,11 +58,11 @@ pub fn have_changed() -> bool {
     !all_variables(|variable| !variable.is_touched() || is_as_forwarded(variable))
 }
 
-/// Undoes what the transaction has set, which is about to commit, except what was told.
+/// Undoes what the committing transaction has set, except for the forwarded settings.
 pub fn bring_back() -> Result<(), Report> {
     const OUTERMOST: i32 = 1;
-    // SAFETY: guarded. The transaction's own level of settings is ended as an abort ends
-    // it and begun anew, so that COMMIT finds one. What the transaction is stays.
+    // SAFETY: the transaction's own level of settings is ended as an abort ends it and begun again, so that COMMIT
+    // finds one. What the transaction is stays.
     unsafe {
         let (level, is_read_only, is_deferrable) =
             (pg_sys::XactIsoLevel, pg_sys::XactReadOnly, pg_sys::XactDeferrable);
@@ -77,20 +75,23 @@ pub fn bring_back() -> Result<(), Report> {
     put_in_force(FORWARDED.take())
 }
 
-/// A variable that the transaction has changed: as it was told to, or back to how it was
-/// before anything was told, or a property of the transaction itself.
+/// Whether a setting that the transaction has changed has its forwarded value, or else its initial one, or is a
+/// property of the transaction itself.
 fn is_as_forwarded(variable: Variable) -> bool {
     let name = variable.name();
     if name.to_bytes().starts_with(b"transaction_") {
         return true;
     }
-    let told = FORWARDED.with_borrow(|told| {
-        told.iter().find(|(told, _)| told.as_c_str() == name).map(|(_, value)| value.clone())
+    let forwarded = FORWARDED.with_borrow(|forwarded| {
+        forwarded
+            .iter()
+            .find(|(forwarded, _)| forwarded.as_c_str() == name)
+            .map(|(_, value)| value.clone())
     });
     let value = variable.print(&variable.value());
-    match told {
-        Some(told) => told.to_bytes() == value,
-        // SAFETY: guarded; a setting that exists; a string or null.
+    match forwarded {
+        Some(forwarded) => forwarded.to_bytes() == value,
+        // SAFETY: a setting that exists; a string or null.
         None => unsafe {
             let initial = pg_sys::GetConfigOptionResetString(name.as_ptr());
             let initial = if initial.is_null() { c"" } else { CStr::from_ptr(initial) };
@@ -100,17 +101,16 @@ fn is_as_forwarded(variable: Variable) -> bool {
 }
 
 fn is_in_force(name: &CStr, value: &CStr) -> bool {
-    // SAFETY: guarded; null for a setting that there is not, a string otherwise.
+    // SAFETY: `name` is a C string; the result is one, too, or null for an unknown setting.
     unsafe {
         let present = pg_sys::GetConfigOption(name.as_ptr(), true, false);
         !present.is_null() && CStr::from_ptr(present) == value
     }
 }
 
-/// Without a value: to what it was when the session began. The other node has checked
-/// who may set it.
+/// Sets a setting, or resets it if there is no value. The coordinator has checked the privilege to set it.
 fn set(name: &CStr, value: Option<&CStr>) {
-    // SAFETY: guarded; strings are copied.
+    // SAFETY: `name` is a C string and `value` is one or null; PostgreSQL copies both.
     unsafe {
         pg_sys::set_config_option(
             name.as_ptr(),
@@ -127,7 +127,7 @@ fn set(name: &CStr, value: Option<&CStr>) {
 
 /// If the setting takes a privilege, it is left as it is with a warning, as when PostgreSQL loads its library.
 fn set_without_rights(name: &CStr, value: &CStr) {
-    // SAFETY: guarded; strings are copied. No role has the invalid OID, so only the rights of PUBLIC count.
+    // SAFETY: strings are copied. No role has the invalid OID, so only the privileges of PUBLIC count.
     unsafe {
         pg_sys::set_config_option_ext(
             name.as_ptr(),
@@ -146,7 +146,7 @@ fn set_without_rights(name: &CStr, value: &CStr) {
 /// Has values printed as in the client's session, within a statement whose results are printed in their exact form.
 /// Returns the nest level of settings to end afterwards, if the two differ.
 pub fn use_clients_styles() -> Result<Option<i32>, Report> {
-    // SAFETY: guarded; null for a setting that there is not, a string otherwise.
+    // SAFETY: the name is a C string; the result is one, too, or null for an unknown setting.
     let styles = unsafe { text_of(pg_sys::GetConfigOption(OWN_STYLES.as_ptr(), true, false)) };
     if styles.is_empty() {
         return Ok(None);
@@ -169,7 +169,7 @@ fn is_set_by_function(name: &str) -> bool {
 /// Functions find the client's application_name; pg_stat_activity goes on to show whose
 /// session this is.
 fn show_as_node_session() {
-    // SAFETY: guarded; a setting that there is, whose first value the other node gave.
+    // SAFETY: a setting that there is, whose first value the other node gave.
     unsafe {
         let name = pg_sys::GetConfigOptionResetString(c"application_name".as_ptr());
         if !name.is_null() {

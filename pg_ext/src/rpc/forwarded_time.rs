@@ -1,5 +1,4 @@
-//! When the client's transaction began, as the node that it is connected to tells it: `now()` is
-//! the same on every node.
+//! The start time of the client's transaction, which the coordinator forwards so that `now()` is the same on all nodes.
 #![allow(unsafe_code)]
 
 use std::cell::OnceCell;
@@ -7,21 +6,21 @@ use std::ffi::CStr;
 
 use fdw::session;
 use pg::strings::text_of;
+use pg::transaction::statement_start;
 use pgrx::prelude::*;
 
 use crate::node::session_kind::is_known_node_session;
 
-/// Whether the name of the running portal tells it. Raises nothing.
+/// Whether the name of the running portal carries the start time of the client's transaction. Raises nothing.
 #[inline]
 pub fn is_told() -> bool {
-    is_known_node_session() && told().is_some()
+    is_known_node_session() && forwarded_start().is_some()
 }
 
-/// Puts it in force until the transaction ends.
+/// Makes the forwarded start time that of the current transaction.
 pub fn take_over() {
-    if let Some(began) = told() {
-        // SAFETY: guarded; reads a variable of the backend.
-        pin(began, unsafe { pg_sys::GetCurrentStatementStartTimestamp() });
+    if let Some(began) = forwarded_start() {
+        pin(began, statement_start());
     }
 }
 
@@ -35,18 +34,18 @@ fn pin(transaction: i64, statement: i64) {
     thread_local! {
         static HAS_ASSERTIONS: OnceCell<bool> = const { OnceCell::new() };
     }
-    // SAFETY: guarded; a setting that every server has.
+    // SAFETY: a setting that every server has.
     let is_on = || unsafe {
         text_of(pg_sys::GetConfigOption(c"debug_assertions".as_ptr(), true, false)) == "on"
     };
     // A server built with assertions takes it from parallel workers only.
     if !HAS_ASSERTIONS.with(|known| *known.get_or_init(is_on)) {
-        // SAFETY: sets two variables of the backend, which the next transaction sets anew.
+        // SAFETY: sets two variables of the backend, which the next transaction sets again.
         unsafe { pg_sys::SetParallelStartTimestamps(transaction, statement) };
     }
 }
 
-fn told() -> Option<i64> {
+fn forwarded_start() -> Option<i64> {
     // SAFETY: null or the running portal, whose name is a C string.
     let name = unsafe { CStr::from_ptr(pg_sys::ActivePortal.as_ref()?.name) };
     let began = name.to_bytes().strip_prefix(session::BEGAN.as_bytes())?;

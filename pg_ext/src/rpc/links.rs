@@ -13,33 +13,36 @@ use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::identity::my_identity_if_any;
 
-/// For all nodes together: who asks waits a little longer.
-const ALL_WITHIN: Duration = Duration::from_secs(6);
-/// For one.
-const BOUND: Duration = Duration::from_secs(3);
-const SHORTEST: Duration = Duration::from_millis(300);
+/// The timeout for checking this node's links to all nodes together. The caller waits a little longer.
+const ALL_LINKS_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
+/// The longest timeout for checking the link to one node.
+const LINK_CHECK_MAX_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shortest timeout for checking the link to one node.
+const LINK_CHECK_MIN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Logs in to each node anew, this one too.
+/// Opens a new connection to each node, this one too, and explains each failure.
 #[pg_extern(sql = false)]
 fn local_links() -> pgrx::JsonB {
     let Some(identity) = my_identity_if_any().or_raise() else { return pgrx::JsonB(json!([])) };
     let registry = registry().or_raise();
     let members = registry.members();
-    let deadline = Instant::now() + ALL_WITHIN;
+    let deadline = Instant::now() + ALL_LINKS_CHECK_TIMEOUT;
     let tried = members.iter().enumerate().map(|(at, member)| {
         let left = deadline.saturating_duration_since(Instant::now());
         let share = left / u32::try_from(members.len() - at).unwrap_or(1);
-        let session =
-            AutonomousConnection::open_member_session_within(member, share.clamp(SHORTEST, BOUND));
+        let session = AutonomousConnection::open_member_session_within(
+            member,
+            share.clamp(LINK_CHECK_MIN_TIMEOUT, LINK_CHECK_MAX_TIMEOUT),
+        );
         let explanation =
-            session.err().map(|report| explained(identity.node_id.0, member, &report));
+            session.err().map(|report| explain_failure(identity.node_id.0, member, &report));
         let (reason, hint) = explanation.map(|it| (it.reason, it.hint)).unzip();
         json!({"to_node_id": member.id.0, "reason": reason, "hint": hint})
     });
     pgrx::JsonB(tried.collect())
 }
 
-fn explained(from: u32, member: &Member, report: &Report) -> Explanation {
+fn explain_failure(from: u32, member: &Member, report: &Report) -> Explanation {
     let failure = Failure {
         code: report.first_code(),
         text: report.detail.clone().unwrap_or_else(|| report.message.clone()),

@@ -1,17 +1,13 @@
 //! The receiving end: a session that another node of the cluster opened.
 //!
-//! It is recognised by how it authenticated, as the node role, and by nothing
-//! that a user could set. What it is told about a statement it is told in
-//! *top-level* messages (`SET shardman.effective_user TO …`): a function, a
-//! trigger or a DO block never runs at top level, so only the node at the other
-//! end of the wire can speak here.
+//! It is recognised by having authenticated as the node role, and by nothing that a user could set. Facts about a
+//! statement arrive in *top-level* messages (`SET shardman.effective_user TO …`). A function, a trigger or a DO block
+//! never runs at top level, so only the node at the other end of the connection can send them.
 //!
-//! Contract with `fdw`, the sending end: every transaction begins with BEGIN,
-//! unless it is one statement, and then names the effective user, the search path
-//! and what else the client's session has set. All of it stays in force until the
-//! transaction ends or the sender says something else, or longer if the sender says
-//! so: see `lasting_user`. The sender has prepared this command, so nobody else may
-//! prepare one under a name like its own.
+//! Contract with `fdw`, the sending end: every transaction begins with BEGIN, unless it is one statement, and then
+//! names the effective user, the search path and what else the client's session has set. All of it stays in force until
+//! the transaction ends or the sender says something else, or longer if the sender says so: see `effective_user`. The
+//! sender has prepared this command, so nobody else may prepare one under a name like its own.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -42,6 +38,9 @@ pub const SERVE: &str = "shardman.serve";
 /// `SET shardman.maintain TO '<Maintenance as JSON>'`.
 pub const MAINTAIN: &str = "shardman.maintain";
 
+/// How long a backend waits for its client in `recv()` before it falls back to PostgreSQL's own wait.
+const CLIENT_RECV_TIMEOUT: Duration = Duration::from_millis(20);
+
 thread_local! {
     /// A user is in force until [`end_maintenance`], whatever commits meanwhile.
     static IS_MAINTAINING: Cell<bool> = const { Cell::new(false) };
@@ -69,19 +68,18 @@ pub fn is_called_by_node(function: &str) -> bool {
 /// in recv(), but for one that comes just before it, which is heeded so much later. For
 /// node sessions, and for those that use sharded tables.
 pub fn wait_in_recv() {
-    const LONGEST: Duration = Duration::from_millis(20);
-    // SAFETY: reads a variable of the backend. Others send while they receive.
+    // SAFETY: only this backend's main thread writes the variable. Others send while they receive.
     let is_plain = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
     if let Some(socket) = compat::client_socket()
         && is_plain
         && !WAITS_IN_RECV.replace(true)
     {
-        // Where it cannot be had, waits are the usual ones.
-        let _ = fdw::wait_in_kernel(socket, LONGEST);
+        // If this fails, PostgreSQL's own waits are used.
+        let _ = fdw::wait_in_kernel(socket, CLIENT_RECV_TIMEOUT);
     }
 }
 
-/// Once a transaction, before anything of it runs.
+/// Reports a shortage of connections and starts to watch the coordinator. Called before anything of a transaction runs.
 pub fn begin_transaction() {
     report_connection_shortage();
     let is_block = transaction::is_in_block();
@@ -139,7 +137,7 @@ pub fn begin_alone() {
     }
 }
 
-/// Names are found where the sender finds them.
+/// Sets `search_path` to the sender's.
 pub fn search(path: &str) -> Result<(), Report> {
     let wanted = CString::new(path).unwrap_or_default();
     // SAFETY: the setting's variable is a valid C string; strings are copied.
@@ -166,9 +164,8 @@ pub fn search(path: &str) -> Result<(), Report> {
 /// SET SESSION AUTHORIZATION gets out of it.
 pub fn act_as(user: &str) -> Result<(), Report> {
     let name = CString::new(user).map_err(|_| unknown_role(user))?;
-    // SAFETY: a syscache look-up by a NUL-terminated name; then a write of two
-    // backend variables. AbortTransaction brings back what was in force at the
-    // transaction's start, `leave_user` what was before it on commit.
+    // SAFETY: a syscache lookup by a NUL-terminated name; then a write of two backend variables. AbortTransaction
+    // brings back what was in force at the transaction's start, `leave_user` what was before it on commit.
     unsafe {
         let role = pg_sys::get_role_oid(name.as_ptr(), true);
         if role == pg_sys::InvalidOid {
@@ -179,9 +176,8 @@ pub fn act_as(user: &str) -> Result<(), Report> {
     Ok(())
 }
 
-/// The same through the commits of VACUUM and its like, until `end_maintenance`
-/// or an abort. They run users' functions as the tables' owners and restricted,
-/// so nothing could leave the user.
+/// Acts as `user` through the commits of VACUUM and similar commands, until [`end_maintenance`] or an abort. They run
+/// users' functions as the tables' owners and restricted, so nothing can switch the user.
 pub fn maintain_as(user: &str) -> Result<(), Report> {
     effective_user::forget();
     act_as(user)?;
@@ -201,7 +197,7 @@ pub fn is_maintaining() -> bool {
     IS_MAINTAINING.get()
 }
 
-/// Back to the node role. Raises nothing.
+/// Ends [`maintain_as`] and returns to the node role. Raises nothing.
 pub fn end_maintenance() {
     IS_MAINTAINING.set(false);
     leave_user();
@@ -223,7 +219,7 @@ pub fn finish_as_user() {
     leave_user();
 }
 
-/// Back to the node role. Raises nothing: transaction callbacks call it.
+/// Returns to the node role. Raises nothing: transaction callbacks call it.
 pub fn leave_user() {
     // SAFETY: reads and writes of backend variables.
     unsafe {
@@ -236,6 +232,7 @@ pub fn leave_user() {
     }
 }
 
+/// The transaction callback that returns a node session to the node role. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut std::ffi::c_void,
@@ -251,7 +248,7 @@ pub unsafe extern "C-unwind" fn at_transaction(
     }
 }
 
-/// For a function that [`is_called_by_node`] has not let in.
+/// The error of a function whose call has failed [`is_called_by_node`].
 pub fn for_nodes_only() -> Report {
     Report::not_supported("this function is for sessions of other nodes only")
 }

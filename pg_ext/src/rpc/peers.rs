@@ -1,4 +1,4 @@
-//! Telling the other nodes, inside the user's transaction.
+//! Sends commands to other nodes, inside the user's transaction.
 
 use std::cell::Cell;
 
@@ -27,7 +27,7 @@ pub fn tell(nodes: &[NodeId], command: &NodeCommand) -> Result<(), Report> {
     send_several_while(nodes, &[command], || Ok(()))
 }
 
-/// The same with several commands, in one message, doing something here meanwhile.
+/// Sends several commands to `nodes` in one message, and runs `own_part` while they carry them out.
 pub fn send_several_while(
     nodes: &[NodeId],
     commands: &[&NodeCommand],
@@ -47,7 +47,7 @@ pub fn statement(command: &NodeCommand) -> Result<String, Report> {
 /// The refusal of a node that holds partitions and is no member any more.
 pub fn no_such_node(node: NodeId) -> Report {
     Report::new(
-        pgrx::PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("partitions on node {node} are lost"),
     )
     .detail("The node was removed from the cluster by force, with its rows.")

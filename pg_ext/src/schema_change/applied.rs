@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use cluster::TokenId;
 use cluster::ddl_log::{DdlPosition, DdlTail};
-use pg::{Report, compat};
+use pg::rows::Required;
+use pg::{Report, compat, rows};
 use pgrx::prelude::*;
 
 use crate::catalog::{catalog, forget_shard_map, queries};
@@ -19,19 +20,17 @@ pub fn position() -> Result<DdlPosition, Report> {
         "SELECT applied_index FROM shardman.log_position WHERE queue OPERATOR(pg_catalog.=) 'ddl'",
         &[],
     )?;
-    let value = rows.into_iter().flatten().flatten().next();
-    Ok(DdlPosition(value.and_then(|value| value.parse().ok()).unwrap_or_default()))
+    rows::parse_first(&rows).map(DdlPosition)
 }
 
-/// The last entry whose change is in this database, whether the queue has come by or not: a
-/// marker stands for each that it has not.
+/// The last entry whose change is in this database. A marker stands for each that the DDL queue has not reached yet.
 pub fn done_here() -> Result<DdlPosition, Report> {
     let markers = "SELECT token FROM shardman.ddl_done";
     let markers = queries::read_latest(catalog(c"ddl_done")?, markers, &[])?;
     Ok(DdlPosition(position()?.0 + markers.len() as u64))
 }
 
-/// Notes what has been applied in the running transaction.
+/// Records what has been applied in the running transaction.
 pub fn note_position(position: DdlPosition) -> Result<(), Report> {
     queries::write(
         "UPDATE shardman.log_position SET applied_index = $1
@@ -40,9 +39,8 @@ pub fn note_position(position: DdlPosition) -> Result<(), Report> {
     )
 }
 
-/// Whether everything up to `tail` is done here. The marker of the last change
-/// says so before the queue has come by: who took part in that one had applied
-/// all before it.
+/// Whether everything up to `tail` is applied here. The last change's marker shows that before the DDL queue reaches
+/// it, because its participants had applied all earlier changes.
 pub fn has_applied(tail: DdlTail) -> Result<bool, Report> {
     if tail.position == DdlPosition(0) || has_marker(tail.token)? {
         return Ok(true);
@@ -53,7 +51,7 @@ pub fn has_applied(tail: DdlTail) -> Result<bool, Report> {
 /// Whether the transaction's snapshot shows everything up to `tail` as done.
 pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
     let rows = queries::read_with(
-        // SAFETY: a guarded call, right before the query runs.
+        // SAFETY: a transaction is open, and the snapshot is taken right before the query uses it.
         &|| unsafe { pg_sys::GetTransactionSnapshot() },
         "SELECT 1 FROM shardman.ddl_done WHERE token OPERATOR(pg_catalog.=) $1
          UNION ALL
@@ -64,14 +62,14 @@ pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
     Ok(tail.position == DdlPosition(0) || !rows.is_empty())
 }
 
-/// What fails for so long does not only wait for somebody's lock.
-const FAILURE_REPORTED_AFTER: Duration = Duration::from_secs(3);
+/// How long a schema change waits before it reports a failure of the DDL queue, which may only be waiting for a lock.
+const DDL_FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
 
-/// Waits for that; bounded, answering to cancel. If a change before it fails here, that is told
-/// soon: others wait for the right to change the schema meanwhile. `is_alone`: this
-/// transaction has locked no table of a user yet.
+/// Waits until everything up to `tail` is applied here; the wait has a timeout and can be canceled. The failure of an
+/// earlier change is reported soon, since others wait for the DDL lock meanwhile. `is_alone` says that this transaction
+/// has locked no table of a user yet.
 pub fn wait_for(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
-    // Mostly it is done; each look of a wait has the registry read again.
+    // Usually it is applied already, and each poll of the wait reloads the registry.
     if !has_applied(tail)? {
         wait_until_applied(tail, is_alone)?;
     }
@@ -88,7 +86,7 @@ fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
                 let_index_builds_go_on();
             }
             let is_applied = has_applied(tail)?;
-            if !is_applied && begun.elapsed() > FAILURE_REPORTED_AFTER {
+            if !is_applied && begun.elapsed() > DDL_FAILURE_REPORT_DELAY {
                 check_failure()?;
             }
             Ok(is_applied)
@@ -97,11 +95,11 @@ fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
     )
 }
 
-/// A concurrent index build waits for the end of each transaction that it sees with a
-/// snapshot, even if that is let go of, and what this one waits for may wait for the build's
-/// table. For a transaction that has locked no table of a user.
+/// Lets concurrent index builds pass this transaction, which must have locked no table of a user. A build waits for the
+/// end of each transaction that it has seen with a snapshot, even a released one, and what this transaction waits for
+/// may wait for the build's table.
 pub fn let_index_builds_go_on() {
-    // SAFETY: guarded; reads and changes what belongs to this backend.
+    // SAFETY: `MyProc` is this backend's own PGPROC, and the calls change only this backend's state.
     unsafe {
         pg_sys::InvalidateCatalogSnapshot();
         if (*pg_sys::MyProc).xmin == pg_sys::InvalidTransactionId {
@@ -110,7 +108,7 @@ pub fn let_index_builds_go_on() {
     }
 }
 
-/// Refused while the queue stands at a change that fails.
+/// Fails while the DDL queue is stuck at a change that it cannot apply.
 fn check_failure() -> Result<(), Report> {
     let failure = "SELECT log_position, message FROM shardman.ddl_failure";
     let rows = queries::read_latest(catalog(c"ddl_failure")?, failure, &[])?;
@@ -136,9 +134,8 @@ pub fn has_marker(token: TokenId) -> Result<bool, Report> {
     Ok(!rows.is_empty())
 }
 
-/// Inserts the marker: exactly one transaction on this node does what was
-/// decided under the token. Waits for one that is at it, fails if it has.
-/// Straight into the heap and its index, for no user's right is involved.
+/// Inserts the marker, which lets exactly one transaction on this node apply the change of `token`. Waits for a
+/// concurrent one, and fails if that commits. It writes heap and index directly, since no privilege is involved.
 pub fn mark(token: TokenId) -> Result<(), Report> {
     let table = catalog(c"ddl_done")?;
     // SAFETY: the table exists with the extension and has exactly this column;
@@ -156,9 +153,8 @@ pub fn mark(token: TokenId) -> Result<(), Report> {
     Ok(())
 }
 
-/// For the queue: inserts the marker if nobody has, waiting for one that is at
-/// it, notes the position, and takes the marker away, which with the position
-/// is of no more use. Returns whether the entry is to be run.
+/// Claims an entry for the DDL queue, and returns whether it is to be run. Inserts the marker unless it exists, waiting
+/// for a concurrent insert, records the position, and deletes the marker, which the position supersedes.
 pub fn claim(token: TokenId, position: DdlPosition) -> Result<bool, Report> {
     let is_ours = mark_if_nobody_has(token)?;
     unmark(token)?;
@@ -166,8 +162,7 @@ pub fn claim(token: TokenId, position: DdlPosition) -> Result<bool, Report> {
     Ok(is_ours)
 }
 
-/// Whether a transaction of this node has committed its part. Waits for one that
-/// is at it.
+/// Whether a transaction of this node has committed its part of a change. Waits for one that is in progress.
 pub fn was_committed(token: TokenId) -> Result<bool, Report> {
     let is_ours = mark_if_nobody_has(token)?;
     if is_ours {
@@ -183,7 +178,7 @@ fn mark_if_nobody_has(token: TokenId) -> Result<bool, Report> {
          SELECT EXISTS (SELECT FROM inserted)",
         &[(token.0 as i64).into()],
     )?;
-    Ok(inserted == Some(true))
+    inserted.required("the result of inserting a marker")
 }
 
 fn unmark(token: TokenId) -> Result<(), Report> {

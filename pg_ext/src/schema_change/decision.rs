@@ -1,10 +1,9 @@
 //! The end of a transaction that changes the schema.
 //!
-//! PRE_COMMIT, when all others have prepared and the commit gate is passed: the
-//! entry is appended. Of a complete entry the answer is the decision; from there
-//! to the local commit nothing may interrupt. An intent is decided by the local
-//! commit; COMMIT and ABORT tell the log, and if that message is lost the queue
-//! of this node finds out.
+//! The entry is appended at PRE_COMMIT, when all other nodes have prepared and the commit gate is passed. For a
+//! complete entry the log's answer is the decision, and nothing may interrupt between it and the local commit. An
+//! intent is decided by the local commit: COMMIT and ABORT report to the log, and if that message is lost, this node's
+//! DDL queue finds out.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -27,10 +26,10 @@ use crate::node::identity::my_identity;
 use crate::node::log_client;
 use crate::txn::sync_commit::wait;
 
-/// How long to ask again for an answer that was lost.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Before asking again: a worker that is being started refuses at once.
-const AGAIN: Duration = Duration::from_millis(50);
+/// How long the append of a schema change to the metadata log is repeated while its answer is lost.
+const DDL_APPEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before a schema change is appended again: a metadata worker that is starting refuses at once.
+const DDL_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
     static HOLDS_INTERRUPTS: Cell<bool> = const { Cell::new(false) };
@@ -48,7 +47,7 @@ pub fn may_roll_back_prepared() -> bool {
     transaction::with(|change| change.phase != Phase::Asked).unwrap_or(true)
 }
 
-/// A plain-old frame.
+/// The transaction callback that decides and ends a schema change. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
     match event {
@@ -63,9 +62,9 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
                 // have reset it.
                 unsafe { pg_sys::InterruptHoldoffCount -= 1 };
             }
-            token::leave_line();
+            token::leave_wait_queue();
             if let Some(change) = transaction::end() {
-                token::want_nothing();
+                token::clear_request();
                 let _ = pg::quietly(|| {
                     settle(&change, is_committed);
                     Ok(())
@@ -76,7 +75,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
     }
 }
 
-/// A plain-old frame.
+/// The subtransaction callback that forgets steps that were rolled back. A frame without destructors.
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     aborted: pg_sys::SubTransactionId,
@@ -84,12 +83,12 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
     _: *mut c_void,
 ) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
-        token::leave_line();
+        token::leave_wait_queue();
         transaction::subtransaction_aborted(aborted);
     }
 }
 
-/// Appends what was done and waits for the answer.
+/// Appends the transaction's schema change to the metadata log and waits for the answer.
 fn decide() -> Result<(), Report> {
     let kind = if other_work::is_done() { EntryKind::Intent } else { EntryKind::Complete };
     let asked = match kind {
@@ -119,7 +118,7 @@ fn decide() -> Result<(), Report> {
 }
 
 fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + DDL_APPEND_TIMEOUT;
     let mut may_be_in = false;
     loop {
         let error = match log_client::try_ask(request) {
@@ -137,7 +136,7 @@ fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
                 may_be_in |= matches!(error, RaftError::OutcomeUnknown);
                 token::no_majority(error)
             }
-            // The worker is being started anew; what it did is not known.
+            // The worker is restarting, and may have appended the entry.
             Err(report) => {
                 may_be_in = true;
                 report
@@ -154,7 +153,7 @@ fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
                 EntryKind::Intent => Err(error),
             };
         }
-        pause(AGAIN);
+        pause(DDL_APPEND_RETRY_INTERVAL);
     }
 }
 
@@ -164,7 +163,7 @@ fn refused(refusal: DdlRefusal) -> Report {
         "the schema change was refused by the metadata log",
     )
     .detail(format!("Reason: {refusal}."))
-    .hint("This node could not renew its right in time. Retry the transaction.")
+    .hint("This node could not renew its DDL lock in time. Retry the transaction.")
 }
 
 fn outcome_unknown(why: &str) -> Report {
@@ -176,15 +175,15 @@ fn outcome_unknown(why: &str) -> Report {
     .hint("It will be on every node or on none. Look before you try again.")
 }
 
-/// Tells the log that the transaction is over. What cannot be sent now, the
-/// keeper of the token and this node's queue find out by themselves.
+/// Reports the transaction's end to the log. If that cannot be sent now, the renewer of the DDL lock and this node's
+/// DDL queue find out by themselves.
 fn settle(change: &Change, is_committed: bool) {
     let command = match change.phase {
         Phase::Working => {
             let void = change.void_sequences(is_committed);
             DdlCommand::GiveUpToken { token: change.token, void }
         }
-        // Accepted, the entry has ended the token; otherwise nobody wants it.
+        // An accepted entry has released the DDL lock; otherwise no backend wants the lock any more.
         Phase::Asked => return,
         Phase::Intended if is_committed && wait::is_unsure() => return,
         Phase::Intended => {

@@ -1,4 +1,4 @@
-//! The beginning of a change.
+//! Takes the DDL lock, with which every schema change begins.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -28,16 +28,14 @@ pub fn check_after_wait(statement: Option<Weak<dyn CheckAfterWait>>) {
     CHECK.set(statement);
 }
 
-/// Takes the right to change the schema until the transaction ends, and brings
-/// all nodes that take part to where the last change has left it: before anything is
-/// locked there, which what is still to be applied may want. Waits, answering to
-/// cancel.
+/// Takes the DDL lock until the transaction ends, and waits until all participants have applied the earlier changes.
+/// That comes before anything is locked there, since those changes may need the same locks. The wait can be canceled.
 pub fn lock_ddl() -> Result<(), Report> {
     if transaction::with(|change| change.is_ready) == Some(true) {
         return Ok(());
     }
-    let has_let_go = let_go_of_snapshot();
-    let is_alone = has_let_go && !pg::transaction::is_in_block();
+    let is_released = release_snapshot();
+    let is_alone = is_released && !pg::transaction::is_in_block();
     if is_alone {
         applied::let_index_builds_go_on();
     }
@@ -51,11 +49,11 @@ pub fn lock_ddl() -> Result<(), Report> {
         }
     };
     applied::wait_for(after, is_alone)?;
-    let has_let_go = has_let_go || let_go_of_outdated_snapshot(after)?;
+    let is_released = is_released || release_outdated_snapshot(after)?;
     participants::send_to_present(&NodeCommand::ReachDdl { after, is_alone })?;
     transaction::with(|change| change.is_ready = true);
-    if has_let_go {
-        // SAFETY: the statement's portal is the active one, and has none.
+    if is_released {
+        // SAFETY: the statement's portal is the active one, and has no snapshot.
         unsafe { pg_sys::EnsurePortalSnapshotExists() };
     }
     recheck_after_wait()
@@ -69,19 +67,19 @@ pub fn recheck_after_wait() -> Result<(), Report> {
 /// Schema changes read the catalogs by queries, so a REPEATABLE READ snapshot that lacks an earlier change would
 /// make them miss its objects. A statement that is its whole transaction goes on under READ COMMITTED then, and any
 /// other is refused. Returns whether the portal needs a new snapshot.
-fn let_go_of_outdated_snapshot(after: DdlTail) -> Result<bool, Report> {
+fn release_outdated_snapshot(after: DdlTail) -> Result<bool, Report> {
     let level = pg::transaction::isolation();
     if level <= pg_sys::XACT_READ_COMMITTED || applied::is_in_snapshot(after)? {
         return Ok(false);
     }
-    // SAFETY: the level is a plain variable of the backend, which the next transaction sets anew.
+    // SAFETY: the level is a plain variable of the backend, which the next transaction sets again.
     unsafe {
         if level == pg_sys::XACT_REPEATABLE_READ
             && !pg_sys::IsTransactionBlock()
             && is_utility_of_client()
         {
             pg_sys::XactIsoLevel = pg_sys::XACT_READ_COMMITTED as i32;
-            return Ok(let_go_of_snapshot());
+            return Ok(release_snapshot());
         }
     }
     Err(Report::new(
@@ -109,10 +107,9 @@ fn is_utility_of_client() -> bool {
     }
 }
 
-/// A concurrent index build waits for all snapshots, and the changes that this waits for may wait
-/// for the build's table. So a statement that a client has sent waits without one, where another
-/// does as well. Whether it had one.
-fn let_go_of_snapshot() -> bool {
+/// Releases the snapshot of a client's statement where a later one will do, and returns whether it did. A concurrent
+/// index build waits for all snapshots, and the changes that this statement waits for may wait for the build's table.
+fn release_snapshot() -> bool {
     // SAFETY: reads variables of the backend; the snapshot that is taken off is the one that the
     // portal of the running utility statement has put there, with nothing below it.
     unsafe {

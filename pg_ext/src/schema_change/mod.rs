@@ -1,10 +1,8 @@
 //! Transactions that change the schema, decided by the metadata log.
 //!
-//! The coordinator takes the token, every node that takes part first applies
-//! what was decided before, then inserts a marker, and after PREPARE the whole
-//! change is appended: that answer decides. Each node's queue then commits what
-//! is prepared there, skips what the marker says is done, and runs the rest.
-//! The rules are in `cluster::metadata::ddl`.
+//! The coordinator takes the DDL lock. Every participant first applies what was decided before, then inserts a marker.
+//! After PREPARE the whole change is appended, and the log's answer decides. Each node's DDL queue then commits what is
+//! prepared there, skips what the marker says is done, and runs the rest. The rules are in `cluster::ddl_log`.
 
 pub mod applied;
 mod decision;

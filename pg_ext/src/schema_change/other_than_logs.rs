@@ -14,16 +14,16 @@ use super::transaction;
 use crate::catalog::{loaded_registry, registry};
 
 thread_local! {
-    /// The last transaction that has.
+    /// The last transaction that has done anything besides writing tables with logs.
     static DONE_IN: Cell<pg_sys::LocalTransactionId> = const { Cell::new(0) };
 }
 
-/// The running transaction does.
+/// Records that the current transaction does something besides writing tables with logs.
 pub fn note_other_work() {
     DONE_IN.set(compat::local_transaction_id());
 }
 
-/// Whether the running transaction has.
+/// Whether the current transaction has done anything besides writing tables with logs.
 pub fn is_done() -> bool {
     let isolation = pg::transaction::isolation();
     // A serializable transaction may still fail when everything is decided.
@@ -38,7 +38,7 @@ pub fn is_done() -> bool {
 /// # Safety
 /// `statement` is about to be started, and writes.
 pub unsafe fn writes_nothing_else(statement: *mut pg_sys::QueryDesc) -> bool {
-    // SAFETY: the caller's; range table indexes begin at 1.
+    // SAFETY: `statement` has a valid plan, whose result relations index its range table from 1.
     unsafe {
         let Some(registry) = loaded_registry().filter(|registry| registry.has_row_logs()) else {
             return false;

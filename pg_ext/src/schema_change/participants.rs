@@ -1,4 +1,4 @@
-//! Having the other nodes do what this one has done.
+//! Finds the nodes that take part in a schema change, and sends its commands to them.
 #![allow(unsafe_code)]
 
 use cluster::NodeId;
@@ -17,8 +17,7 @@ use crate::catalog::{Member, registry};
 use crate::node::identity;
 use crate::rpc::peers;
 
-/// Has every other node that takes part carry out a command, and enters it for
-/// those that do not. Does this node's part meanwhile.
+/// Has every other participant carry out a command, and records it for the missing nodes. Runs `own_part` meanwhile.
 pub fn send_to_all_while(
     command: &NodeCommand,
     own_part: impl FnOnce() -> Result<(), Report>,
@@ -49,7 +48,7 @@ pub fn send_to_all_while(
     peers::send_several_while(&present, &commands, || {
         own_part().inspect_err(|_| is_own_error = true)
     })
-    .map_err(|report| if is_own_error { report } else { advise(report) })?;
+    .map_err(|report| if is_own_error { report } else { add_hint(report) })?;
     let step =
         DdlStep { user: current_user(), search_path: search_path(), command: to_json(command)? };
     transaction::with(|change| {
@@ -61,11 +60,10 @@ pub fn send_to_all_while(
     Ok(())
 }
 
-/// Has every other member that is there carry out a command that is not a change itself:
-/// those that are away have nothing to do with it later.
+/// Has every other participant carry out a command that is no change itself, so missing nodes do not run it later.
 pub fn send_to_present(command: &NodeCommand) -> Result<(), Report> {
     let present = present(&missing_members()?)?;
-    // SAFETY: it is taken anew when it is needed.
+    // SAFETY: PostgreSQL takes a new catalogue snapshot when it needs one.
     unsafe { pg_sys::InvalidateCatalogSnapshot() };
     peers::tell(&present, command)
 }
@@ -77,9 +75,8 @@ pub fn present(missing: &[NodeId]) -> Result<Vec<NodeId>, Report> {
     Ok(present)
 }
 
-/// What went well here may fail elsewhere, since nodes differ in what is not
-/// managed.
-fn advise(report: Report) -> Report {
+/// Adds a hint to the error of another node, which may differ from this one in its unmanaged objects.
+fn add_hint(report: Report) -> Report {
     use PgSqlErrorCode::*;
     match report.code {
         ERRCODE_INVALID_SCHEMA_NAME
@@ -100,7 +97,7 @@ fn advise(report: Report) -> Report {
     }
 }
 
-/// Refuses what cannot be done later for a node that is away.
+/// Fails if a member is down or unreachable; for changes that a node cannot apply later.
 pub fn need_every_member() -> Result<(), Report> {
     match missing_members()?.first() {
         Some(node) => Err(node_missing(registry()?.member(*node), *node)),
@@ -132,7 +129,7 @@ fn others(members: &[Member]) -> Result<Vec<NodeId>, Report> {
 fn node_missing(member: Option<&Member>, node: NodeId) -> Report {
     let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
     Report::new(
-        // A job takes this one for what passes, and tries again.
+        // A job takes this SQLSTATE for a transient error, and retries.
         if is_background_worker() {
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW
         } else {

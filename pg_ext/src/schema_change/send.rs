@@ -7,14 +7,13 @@ use super::dependencies::needed_for;
 use super::{participants, transaction};
 use crate::rpc::peers::{others, send_several_while};
 
-/// Has every other active node carry out a command. If it changes the schema
-/// and the transaction has the right to do so, it is entered for those that are
-/// down, too, and so is what it needs.
+/// Has every other active node carry out a command. If it changes the schema and the transaction holds the DDL lock, it
+/// is recorded with its dependencies for the nodes that are down, too.
 pub fn send_to_all(command: &NodeCommand) -> Result<(), Report> {
     send_to_all_while(command, || Ok(()))
 }
 
-/// The same, and does this node's part meanwhile.
+/// Sends a command as [`send_to_all`] does, and runs `own_part` meanwhile.
 pub fn send_to_all_while(
     command: &NodeCommand,
     own_part: impl FnOnce() -> Result<(), Report>,

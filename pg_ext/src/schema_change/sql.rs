@@ -1,4 +1,4 @@
-//! What can be asked and told in SQL.
+//! The SQL functions of the DDL queue, and the one that shows the state of schema changes.
 
 use std::cell::Cell;
 
@@ -21,21 +21,20 @@ pub fn is_replaying() -> bool {
     IS_REPLAYING.get()
 }
 
-/// For this node's queue: whether the running transaction is to do what was
-/// decided under a token.
+/// Claims the schema change of `token` for this node's DDL queue. Returns whether the current transaction is to run it.
 #[pg_extern(sql = false)]
 fn claim_schema_change(token: i64, log_position: i64) -> bool {
     IS_REPLAYING.set(true);
     applied::claim(TokenId(token as u64), DdlPosition(log_position as u64)).or_raise()
 }
 
-/// How managed DDL stands, as far as this node has applied the log.
+/// The state of the DDL lock and of schema changes, as far as this node has applied the log.
 #[pg_extern(sql = false)]
 fn schema_log() -> pgrx::JsonB {
-    look().or_raise()
+    read_ddl_state().or_raise()
 }
 
-fn look() -> Result<pgrx::JsonB, Report> {
+fn read_ddl_state() -> Result<pgrx::JsonB, Report> {
     let watch = Request::WatchDdl { after: cluster::LogIndex(0), limit_ms: 0 };
     let view = match log_client::ask(&watch)? {
         Response::Ddl(view) => view,

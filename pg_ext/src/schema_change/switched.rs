@@ -1,6 +1,6 @@
-//! Noting on every node that tables were filled with rows that older snapshots do not see.
+//! Records on every node that tables were filled with rows that older snapshots do not see.
 //!
-//! `moving::old_snapshots` refuses such snapshots.
+//! `txn::old_snapshots` refuses such snapshots.
 
 use cluster::ddl::NodeCommand;
 use pg::Report;
@@ -12,12 +12,12 @@ use crate::catalog::database::is_upgraded;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_placement};
 
-/// Has snapshots from before the transaction be refused for a table, which has a qualified name.
+/// Has all nodes refuse snapshots from before this transaction for `table`, which is a qualified name.
 pub fn note_switch(table: &str) -> Result<(), Report> {
     note_by(run_everywhere, table)
 }
 
-/// The same on this node alone.
+/// Has this node alone refuse snapshots from before this transaction for `table`.
 pub fn note_switch_here(table: &str) -> Result<(), Report> {
     note_by(run_here, table)
 }

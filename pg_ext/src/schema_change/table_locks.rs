@@ -1,4 +1,4 @@
-//! Keeping others off a sharded table on all nodes before it changes on any.
+//! Locks a sharded table on all nodes before it changes on any.
 //!
 //! A statement that uses the table has locked its own node's parent and goes on to partitions, or to
 //! the parent, on other nodes. A change that locked one node as a whole and then the next would wait
@@ -14,7 +14,7 @@ use cluster::TableId;
 use cluster::ddl::{Coverage, Locks, NodeCommand, TableLock};
 use fdw::session;
 use pg::wait::pause;
-use pg::{Report, compat, transaction};
+use pg::{Report, compat, locks, transaction};
 use pgrx::prelude::*;
 
 use super::participants;
@@ -22,12 +22,12 @@ use crate::catalog::registry;
 use crate::rpc::peers;
 use crate::txn::snapshot;
 
-/// The first try: statements of a moment are over by then.
+/// The lock timeout of the first attempt, long enough for short statements to end.
 const SHORTEST_TRY_MS: u32 = 25;
-/// The last ones: shorter than `deadlock_timeout`, or the two would be taken for a deadlock.
+/// The lock timeout of the last attempts: shorter than `deadlock_timeout`, or the wait would be taken for a deadlock.
 const LONGEST_TRY_MS: u32 = 400;
 
-/// What a statement will lock the table with that it is about, if that keeps writers off.
+/// The lock that a statement will take on its table, if that lock blocks writers.
 ///
 /// # Safety
 /// `statement` is a valid utility statement of the kind `coverage`.
@@ -38,7 +38,7 @@ pub unsafe fn lock_of(statement: *mut pg_sys::Node, coverage: &Coverage) -> Opti
         Locks::With(lock) => return Some(lock),
         Locks::AsWritten => {}
     }
-    // SAFETY: the caller's; the tag names the struct; the grammar makes a list of commands.
+    // SAFETY: `statement` is valid, its tag names the struct, and the grammar makes `cmds` a list of commands.
     let mode = unsafe {
         match (*statement).type_ {
             T_AlterTableStmt => {
@@ -64,14 +64,14 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     lock_parents(table, lock, LONGEST_TRY_MS, participants::send_to_present)
 }
 
-/// The same for TRUNCATE. Statements lock partitions only when they have their snapshots, so they
-/// have to wait at the parent.
+/// Locks the parents of a sharded table on all nodes for TRUNCATE. Statements lock partitions only when they have their
+/// snapshots, so they have to wait at the parent.
 pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some((table, group)) = registry()?.table_of(rel).map(|it| (it.table_id, it.group_id))
     else {
         return Ok(());
     };
-    // SAFETY: a guarded look-up in a transaction.
+    // SAFETY: the check takes no pointer, and runs in a transaction.
     let verdict = unsafe {
         pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), pg_sys::ACL_TRUNCATE as pg_sys::AclMode)
     };
@@ -91,7 +91,7 @@ pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     })
 }
 
-/// Tries get longer, and wait for `last_try_ms` in the end; 0 is no limit.
+/// Locks a table's parent on all nodes, in attempts whose timeout grows and ends at `last_try_ms`; 0 is no limit.
 fn lock_parents(
     table: TableId,
     lock: TableLock,
@@ -99,7 +99,7 @@ fn lock_parents(
     send: impl Fn(&NodeCommand) -> Result<(), Report>,
 ) -> Result<(), Report> {
     let began = Instant::now();
-    // SAFETY: reads a setting, in milliseconds.
+    // SAFETY: only this backend's main thread writes the setting, which is in milliseconds.
     let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
     let mut within = SHORTEST_TRY_MS;
     loop {
@@ -119,9 +119,9 @@ fn lock_parents(
     }
 }
 
-/// Runs something in a subtransaction, whose locks go with it if it fails.
+/// Runs `work` in a subtransaction, whose locks are released if it fails.
 pub fn tentatively<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: guarded calls; the subtransaction ends in any case.
+    // SAFETY: the subtransaction ends on every path, and the saved context and resource owner outlive it.
     unsafe {
         let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
         pg_sys::BeginInternalSubTransaction(std::ptr::null());
@@ -138,12 +138,11 @@ pub fn tentatively<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Rep
     }
 }
 
-/// Locks a table's parent on this node, or gives up after so many milliseconds; 0 for never.
+/// Locks a table's parent on this node with a timeout of `within` milliseconds; 0 is no limit.
 pub fn lock_parent(table: TableId, lock: TableLock, within: u32) -> Result<(), Report> {
     if let Some(rel) = registry()?.managed_rel(table) {
         let _limit = LockLimit::enter(within);
-        // SAFETY: a guarded call; any OID can be locked.
-        unsafe { pg_sys::LockRelationOid(rel, mode_of(lock)) };
+        locks::lock_relation(rel, mode_of(lock) as u32);
     }
     Ok(())
 }
@@ -176,7 +175,7 @@ impl LockLimit {
 
 impl Drop for LockLimit {
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: both are plain variables of this backend, which PostgreSQL reads when a wait begins.
         unsafe {
             pg_sys::LockTimeout = self.lock_timeout;
             pg_sys::DeadlockTimeout = self.deadlock_timeout;

@@ -1,10 +1,8 @@
-//! Getting the token from the log, which keeps the line for it.
+//! Requests the DDL lock and its fencing token from the metadata log, which keeps the wait queue.
 //!
-//! Nothing is locked while a backend stands in line. Its place in shared memory
-//! says that it does, so that the deadlock detectors see it wait for the holder.
+//! Nothing is locked while a backend waits. Its slot in shared memory shows the wait to the deadlock detectors.
 #![allow(unsafe_code)]
 
-use crate::node::log_client::log_error;
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,21 +18,20 @@ use crate::catalog::registry;
 use crate::node::backend_slot::{self, my_place, places};
 use crate::node::identity::my_identity;
 use crate::node::incarnation::current_incarnation;
-use crate::node::log_client;
+use crate::node::log_client::{self, log_error};
 use crate::node::serving::next_request;
 
-/// A waiting backend asks again after this time: the log forgets the line of a node
-/// that was marked down, and without a majority there is no line.
-const AGAIN: Duration = Duration::from_secs(3);
+/// How often a waiting backend repeats its request for the DDL lock: the log forgets the requests of a node that was
+/// marked down, and without a majority there is no wait queue.
+const DDL_LOCK_REQUEST_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a request is repeated whose outcome is unknown.
 const ATTEMPTS: u32 = 3;
 
 thread_local! {
-    static IN_LINE: Cell<Option<TokenHolder>> = const { Cell::new(None) };
+    static WAITING_AS: Cell<Option<TokenHolder>> = const { Cell::new(None) };
 }
 
-/// Waits for the token, in the order of the requests; answers to cancel and to
-/// `lock_timeout`.
+/// Waits for the DDL lock, which is granted in the order of the requests. Obeys cancel and `lock_timeout`.
 pub fn take() -> Result<(TokenId, DdlTail), Report> {
     let node = my_identity()?.node_id;
     if registry()?.member(node).is_some_and(|member| member.is_witness) {
@@ -45,27 +42,27 @@ pub fn take() -> Result<(TokenId, DdlTail), Report> {
         .hint("Connect to another node; shardman.nodes shows where each is reached."));
     }
     let holder = TokenHolder { node, incarnation: current_incarnation(), request: next_request() };
-    // Before anything is asked: what nobody wants is given up.
-    want(holder.request, backend_slot::now());
-    IN_LINE.set(Some(holder));
-    // SAFETY: reads a setting, in milliseconds.
+    // Published first, because a lock that no backend wants is released.
+    publish_request(holder.request, backend_slot::now());
+    WAITING_AS.set(Some(holder));
+    // SAFETY: only this backend's main thread writes the setting, which is in milliseconds.
     let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
     let deadline = (limit > 0).then(|| Instant::now() + Duration::from_millis(limit));
     let granted = loop {
-        if let Some(granted) = ask(holder)? {
+        if let Some(granted) = request_lock(holder)? {
             break granted;
         }
-        if let Some(granted) = wait_in_line(holder, deadline)? {
+        if let Some(granted) = wait_for_grant(holder, deadline)? {
             break granted;
         }
     };
-    IN_LINE.set(None);
-    want(holder.request, 0);
+    WAITING_AS.set(None);
+    publish_request(holder.request, 0);
     Ok(granted)
 }
 
-/// Has the log enter this backend into the line, if it is not there.
-fn ask(holder: TokenHolder) -> Result<Option<(TokenId, DdlTail)>, Report> {
+/// Has the log add this backend to the wait queue, unless it is there. Returns the token if the lock is granted.
+fn request_lock(holder: TokenHolder) -> Result<Option<(TokenId, DdlTail)>, Report> {
     let request = Request::Propose(MetadataCommand::Ddl(DdlCommand::StandInLine { holder }));
     let mut unknown = 0;
     loop {
@@ -89,12 +86,12 @@ fn ask(holder: TokenHolder) -> Result<Option<(TokenId, DdlTail)>, Report> {
     }
 }
 
-/// Follows the log for a while.
-fn wait_in_line(
+/// Watches the log until the lock is granted; `None` when it is time to repeat the request.
+fn wait_for_grant(
     holder: TokenHolder,
     deadline: Option<Instant>,
 ) -> Result<Option<(TokenId, DdlTail)>, Report> {
-    let again = Instant::now() + AGAIN;
+    let again = Instant::now() + DDL_LOCK_REQUEST_INTERVAL;
     let mut seen = LogIndex(0);
     loop {
         let now = Instant::now();
@@ -122,24 +119,24 @@ fn wait_in_line(
     }
 }
 
-/// `since` is 0 for the backend that has the token.
-fn want(request: u64, since: i64) {
+/// Publishes this backend's request in its slot. `since` is 0 once it holds the DDL lock.
+fn publish_request(request: u64, since: i64) {
     if let Some(place) = my_place() {
         place.ddl_since.store(since, Ordering::SeqCst);
         place.ddl_request.store(request, Ordering::SeqCst);
     }
 }
 
-/// The transaction is over. Raises nothing.
-pub fn want_nothing() {
-    want(0, 0);
+/// Clears this backend's request for the DDL lock, at the end of a transaction. Raises nothing.
+pub fn clear_request() {
+    publish_request(0, 0);
 }
 
-/// The transaction, or the part of it that waited, has failed. Raises nothing.
-pub fn leave_line() {
-    if let Ok(Some(holder)) = IN_LINE.try_with(Cell::take) {
-        want_nothing();
-        // If this is lost, the node gives back what nobody wants.
+/// Leaves the wait queue after the waiting transaction or subtransaction has failed. Raises nothing.
+pub fn leave_wait_queue() {
+    if let Ok(Some(holder)) = WAITING_AS.try_with(Cell::take) {
+        clear_request();
+        // If this message is lost, the node releases the lock when it finds that no backend wants it.
         let leave = DdlCommand::LeaveLine { holder };
         log_client::tell(&Request::Propose(MetadataCommand::Ddl(leave)));
     }
@@ -157,15 +154,12 @@ fn several_majors(refusal: &DdlRefusal) -> Report {
         .hint("Upgrade the servers of all nodes; shardman.health() shows which versions they have.")
 }
 
+/// The error for an answer of the metadata worker that does not fit the request.
 pub fn unexpected(answer: String) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-        "the metadata worker gave an unexpected answer",
-    )
-    .detail(answer)
+    log_client::unexpected_answer().detail(answer)
 }
 
-/// The log did not answer.
+/// The error for a schema change to which the metadata log did not answer.
 pub fn no_majority(error: RaftError) -> Report {
     match error {
         RaftError::NoLeader

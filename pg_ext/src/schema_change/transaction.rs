@@ -1,12 +1,11 @@
 //! What this backend's transaction has done to the schema so far.
-#![allow(unsafe_code)]
 
-use pg::transaction;
 use std::cell::RefCell;
 
 use cluster::ddl_log::{DdlStep, DdlTail};
 use cluster::{NodeId, SequenceId, TokenId};
 use pg::compat;
+use pg::transaction::subtransaction_id;
 use pgrx::prelude::*;
 
 /// How far the decision has come.
@@ -20,26 +19,26 @@ pub enum Phase {
     Intended,
 }
 
-/// The transaction that holds the token.
+/// The schema change of the transaction that holds the DDL lock.
 pub struct Change {
     /// The local transaction that this is about; void in the next one.
     transaction: pg_sys::LocalTransactionId,
-    /// What it holds.
+    /// The fencing token of the DDL lock.
     pub token: TokenId,
-    /// What was decided before.
+    /// The last schema change that was decided before this one.
     pub after: DdlTail,
-    /// Whether the nodes that take part have applied that, and the transaction sees it.
+    /// Whether the participants have applied `after`, and the transaction sees it.
     pub is_ready: bool,
     /// Members that do not take part; found out with the first step.
     pub missing: Option<Vec<NodeId>>,
-    /// The subtransaction in which the others were told to take part.
+    /// The subtransaction in which the other nodes were asked to take part.
     begun: Option<pg_sys::SubTransactionId>,
     steps: Vec<(pg_sys::SubTransactionId, DdlStep)>,
-    /// Lives of sequences that it ends.
+    /// The generations of sequences that the change ends.
     ended: Vec<(pg_sys::SubTransactionId, SequenceId)>,
-    /// Those that it begins.
-    begun_incarnations: Vec<(pg_sys::SubTransactionId, SequenceId)>,
-    /// Those that it had begun in parts that were rolled back.
+    /// The generations of sequences that the change begins.
+    begun_generations: Vec<(pg_sys::SubTransactionId, SequenceId)>,
+    /// The generations that were begun in subtransactions that were rolled back.
     void: Vec<SequenceId>,
     /// How far the decision has come.
     pub phase: Phase,
@@ -49,7 +48,7 @@ thread_local! {
     static CHANGE: RefCell<Option<Change>> = const { RefCell::new(None) };
 }
 
-/// Notes that the transaction has got the token.
+/// Records that the current transaction has got the DDL lock.
 pub fn begin(token: TokenId, after: DdlTail) {
     CHANGE.set(Some(Change {
         transaction: compat::local_transaction_id(),
@@ -60,19 +59,19 @@ pub fn begin(token: TokenId, after: DdlTail) {
         begun: None,
         steps: Vec::new(),
         ended: Vec::new(),
-        begun_incarnations: Vec::new(),
+        begun_generations: Vec::new(),
         void: Vec::new(),
         phase: Phase::Working,
     }));
 }
 
-/// Forgets it: the transaction is over.
+/// Removes and returns the change of the transaction that has ended.
 pub fn end() -> Option<Change> {
     // Called at the end of a transaction: nothing may raise.
     CHANGE.try_with(|change| change.try_borrow_mut().ok()?.take()).ok().flatten()
 }
 
-/// Looks at the running transaction's change; `None` if it holds no token.
+/// Runs `work` on the current transaction's change; `None` if it does not hold the DDL lock.
 pub fn with<R>(work: impl FnOnce(&mut Change) -> R) -> Option<R> {
     CHANGE.with_borrow_mut(|change| {
         let change = change.as_mut()?;
@@ -80,47 +79,46 @@ pub fn with<R>(work: impl FnOnce(&mut Change) -> R) -> Option<R> {
     })
 }
 
-/// Whether the transaction holds the token.
+/// Whether the current transaction holds the DDL lock.
 pub fn is_going_on() -> bool {
     with(|_| ()).is_some()
 }
 
-/// The token that it holds, and what was decided before.
+/// The token of the current transaction's DDL lock, and the last change that was decided before.
 pub fn current() -> Option<(TokenId, DdlTail)> {
     with(|change| (change.token, change.after))
 }
 
-/// Notes that the running transaction ends lives of sequences; those that another node ends are
-/// that one's to tell.
+/// Records that the current transaction ends generations of sequences. Another node reports those that it ends.
 pub fn end_sequences(ended: &[SequenceId]) {
     with(|change| change.end_sequences(ended));
 }
 
-/// Notes that it begins one: values may be drawn before it is known whether it will last.
+/// Records that the current transaction begins a generation, whose values may be drawn before it commits.
 pub fn begin_sequence(sequence: SequenceId) {
-    with(|change| change.begun_incarnations.push((subtransaction(), sequence)));
+    with(|change| change.begun_generations.push((subtransaction_id(), sequence)));
 }
 
 impl Change {
-    /// Enters a step that has been done on this node and on the others.
+    /// Records a step that has been done on this node and on the others.
     pub fn push(&mut self, step: DdlStep) {
-        self.steps.push((subtransaction(), step));
+        self.steps.push((subtransaction_id(), step));
     }
 
-    /// Notes that lives of sequences end.
+    /// Records that the change ends generations of sequences.
     pub fn end_sequences(&mut self, ended: &[SequenceId]) {
-        self.ended.extend(ended.iter().map(|sequence| (subtransaction(), *sequence)));
+        self.ended.extend(ended.iter().map(|sequence| (subtransaction_id(), *sequence)));
     }
 
-    /// Those that are over when it is committed.
+    /// The generations that are over when the change commits.
     pub fn ended_sequences(&self) -> Vec<SequenceId> {
         self.ended.iter().map(|(_, sequence)| sequence).chain(&self.void).copied().collect()
     }
 
-    /// Those that it has begun and that nobody will know.
+    /// The generations that the change has begun and that were rolled back.
     pub fn void_sequences(&self, is_committed: bool) -> Vec<SequenceId> {
         let begun =
-            self.begun_incarnations.iter().filter(|_| !is_committed).map(|(_, sequence)| sequence);
+            self.begun_generations.iter().filter(|_| !is_committed).map(|(_, sequence)| sequence);
         begun.chain(&self.void).copied().collect()
     }
 
@@ -134,14 +132,14 @@ impl Change {
         self.steps.iter().map(|(_, step)| step.clone()).collect()
     }
 
-    /// Whether the others, and this node's marker, are in.
+    /// Whether the other nodes have joined the change, and this node's marker is inserted.
     pub fn has_begun(&self) -> bool {
         self.begun.is_some()
     }
 
-    /// Notes that they are.
+    /// Records that the other nodes have joined the change, and that this node's marker is inserted.
     pub fn note_begun(&mut self) {
-        self.begun = Some(subtransaction());
+        self.begun = Some(subtransaction_id());
     }
 
     /// A subtransaction was rolled back: what was done in it, or in one that
@@ -149,15 +147,11 @@ impl Change {
     fn roll_back_to(&mut self, aborted: pg_sys::SubTransactionId) {
         self.steps.retain(|(when, _)| *when < aborted);
         self.ended.retain(|(when, _)| *when < aborted);
-        let void = self.begun_incarnations.iter().filter(|(when, _)| *when >= aborted);
+        let void = self.begun_generations.iter().filter(|(when, _)| *when >= aborted);
         self.void.extend(void.map(|(_, sequence)| sequence));
-        self.begun_incarnations.retain(|(when, _)| *when < aborted);
+        self.begun_generations.retain(|(when, _)| *when < aborted);
         self.begun = self.begun.filter(|when| *when < aborted);
     }
-}
-
-fn subtransaction() -> pg_sys::SubTransactionId {
-    transaction::subtransaction_id()
 }
 
 /// Called when a subtransaction is rolled back; raises nothing.

@@ -10,22 +10,23 @@ use pgrx::prelude::*;
 use crate::node::log_client::ask_log;
 use crate::settings;
 
-/// Added to `shardman.node_timeout`, which a new leader counts from its election.
-const ELECTION: Duration = Duration::from_secs(10);
-/// Between two attempts to connect, at most.
-const RETRY: Duration = Duration::from_secs(1);
+/// The time that a schema change allows for an election, from which a new leader counts `shardman.node_timeout`.
+const LEADER_ELECTION_ALLOWANCE: Duration = Duration::from_secs(10);
+/// The longest pause between a schema change's attempts to connect to an unreachable node.
+const UNREACHABLE_NODE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits, bounded and answering to cancel, until none of these nodes would go on with the old schema. One that is marked
-/// down has no lease. One that can be reached again hears of the change from the log, and stops serving until it has applied it.
+/// Waits until none of the `missing` nodes would go on with the old schema; the wait has a timeout and can be canceled.
+/// A node that is marked down has no lease. One that is reachable again learns of the change from the log, and stops
+/// serving until it has applied it.
 pub fn wait_until_down_or_back(missing: &[NodeId]) -> Result<(), Report> {
     let timeout = settings::node_timeout();
     if missing.is_empty() || timeout.is_zero() {
         return Ok(());
     }
-    let deadline = Instant::now() + timeout + ELECTION;
+    let deadline = Instant::now() + timeout + LEADER_ELECTION_ALLOWANCE;
     let (mut seen, mut nodes) = (LogIndex(0), missing.to_vec());
     loop {
-        let (index, metadata) = ask_log(seen, RETRY)?;
+        let (index, metadata) = ask_log(seen, UNREACHABLE_NODE_RETRY_INTERVAL)?;
         seen = index;
         nodes.retain(|node| metadata.node(*node).is_some_and(|it| it.state == NodeState::Active));
         let Some(node) = nodes.first() else { return Ok(()) };

@@ -73,7 +73,7 @@ fn change_leaf(
     }
 }
 
-/// By itself, to be attached: CREATE TABLE … PARTITION OF would keep readers and writers off.
+/// The statement that creates a range, to be attached later: PARTITION OF would block readers and writers.
 fn create_statement(table: &ShardedTable, parent: &str, name: &str) -> String {
     let with = match table.leaf_options.as_slice() {
         [] => String::new(),
@@ -86,7 +86,7 @@ fn create_statement(table: &ShardedTable, parent: &str, name: &str) -> String {
     )
 }
 
-/// The sharded table may have changed hands since the range was detached.
+/// Gives a range to the owner of its sharded table, who may have changed since the range was detached.
 fn give_to_owner(table: &ShardedTable, name: &str) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();

@@ -19,14 +19,14 @@ pub fn requested(rel: pg_sys::Oid, asked: &RequestedRanges) -> Result<SecondLeve
     let column = asked.column.clone();
     let mut level = SecondLevel { column, subparts: Vec::new(), retention: None };
     for (number, range) in (0..).zip(&asked.ranges) {
-        let subpart = one_more(rel, &level, number, range)?;
+        let subpart = new_subpart(rel, &level, number, range)?;
         level.subparts.push(subpart);
     }
     Ok(level)
 }
 
-/// One more range, beside those that there are.
-pub fn one_more(
+/// Builds a new subpartition, after checking that its range is not empty and overlaps no attached one.
+pub fn new_subpart(
     rel: pg_sys::Oid,
     level: &SecondLevel,
     number: u32,

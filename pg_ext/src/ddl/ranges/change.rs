@@ -8,7 +8,7 @@ use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use super::apply::apply;
-use super::bounds::one_more;
+use super::bounds::new_subpart;
 use crate::catalog::{ranges, registry};
 use crate::ddl::common::in_use::tables_not_while_moving;
 use crate::schema_change::table_locks::keep_off;
@@ -52,7 +52,7 @@ pub fn create(rel: pg_sys::Oid, number: i32, bounds: &[Option<String>]) -> Resul
         )
         .hint("Look at shardman.subparts."));
     }
-    everywhere(table, SubpartChange::Create(one_more(rel, &level, number, &range)?))
+    apply_everywhere(table, SubpartChange::Create(new_subpart(rel, &level, number, &range)?))
 }
 
 /// Drops a range with its rows.
@@ -62,7 +62,7 @@ pub fn remove(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     if !subpart.is_detached {
         keep_off(rel, TableLock::AccessExclusive)?;
     }
-    everywhere(table, SubpartChange::Drop { number: subpart.number })
+    apply_everywhere(table, SubpartChange::Drop { number: subpart.number })
 }
 
 /// Takes a range out of the table.
@@ -73,10 +73,10 @@ pub fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
         return Err(wrong_state(rel, number, "is detached already"));
     }
     keep_off(rel, TableLock::AccessExclusive)?;
-    everywhere(table, SubpartChange::Detach { number: subpart.number })
+    apply_everywhere(table, SubpartChange::Detach { number: subpart.number })
 }
 
-/// Brings it back, as it was or with other bounds.
+/// Attaches a detached range, with its former bounds or with `range`.
 pub fn attach(rel: pg_sys::Oid, number: i32, range: Option<Range>) -> Result<(), Report> {
     let (table, level) = begin(rel)?;
     let subpart = existing(rel, &level, number)?;
@@ -84,7 +84,10 @@ pub fn attach(rel: pg_sys::Oid, number: i32, range: Option<Range>) -> Result<(),
         return Err(wrong_state(rel, number, "is not detached"));
     }
     let range = range.unwrap_or_else(|| subpart.range.clone());
-    everywhere(table, SubpartChange::Attach(one_more(rel, &level, subpart.number, &range)?))
+    apply_everywhere(
+        table,
+        SubpartChange::Attach(new_subpart(rel, &level, subpart.number, &range)?),
+    )
 }
 
 fn range(bounds: &[Option<String>]) -> Result<Range, Report> {
@@ -101,7 +104,7 @@ fn wrong_state(rel: pg_sys::Oid, number: i32, state: &str) -> Report {
     )
 }
 
-/// Takes the right to change the schema, and looks whether the table can be changed.
+/// Takes the DDL lock, and checks that the table's ranges can be changed.
 pub fn begin(rel: pg_sys::Oid) -> Result<(TableId, SecondLevel), Report> {
     lock_ddl()?;
     let name = printed_name(rel);
@@ -135,8 +138,8 @@ fn existing(rel: pg_sys::Oid, level: &SecondLevel, number: i32) -> Result<&Subpa
     })
 }
 
-/// Has all nodes do it.
-pub fn everywhere(table: TableId, change: SubpartChange) -> Result<(), Report> {
+/// Applies a change of ranges on all nodes.
+pub fn apply_everywhere(table: TableId, change: SubpartChange) -> Result<(), Report> {
     let command = NodeCommand::ChangeSubpart { table, change: change.clone() };
     send::send_to_all_while(&command, || apply(table, &change))
 }

@@ -1,4 +1,4 @@
-//! Ranges that come and go by themselves.
+//! Retention rules, which create and drop ranges automatically.
 //!
 //! `shardman.subparts_due()` says what is due at a time. One node has a worker do it, each range in a
 //! transaction of its own.
@@ -11,26 +11,27 @@ use cluster::ddl::SubpartChange;
 use cluster::metadata::{Metadata, NodeState};
 use cluster::sharding::{Retention, SecondLevel};
 use pg::relation::printed_name;
+use pg::rows::{self, Required};
 use pg::transaction::in_transaction;
 use pg::{OrRaise, Report};
 use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::datum::Interval;
 use pgrx::prelude::*;
 
-use super::change::{begin, create, everywhere, remove};
+use super::change::{apply_everywhere, begin, create, remove};
 use crate::catalog::database::is_upgraded;
 use crate::node::worker::{self, LastError};
 
-/// As `pg_stat_activity.backend_type` shows it.
+/// The retention worker's `backend_type` in `pg_stat_activity`.
 const TYPE: &str = "shardman retention worker";
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(10);
-/// Ranges after the present one.
+/// How often retention rules are checked for ranges that are due.
+const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The most ranges that a rule may create ahead of the current one.
 const MOST_AHEAD: i32 = 1000;
-/// Of a step.
+/// The shortest step of a rule, in microseconds.
 const SHORTEST_MICROS: i64 = 1_000_000;
-/// Others wait behind a change that waits for a lock.
-const TIMEOUT: &str = "SET LOCAL lock_timeout = '5s'";
+/// Limits the worker's wait for a lock, since other sessions queue behind it.
+const SET_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '5s'";
 
 #[pg_extern(sql = false)]
 fn retention(
@@ -43,7 +44,7 @@ fn retention(
         let (table, level) = begin(relid)?;
         let rule =
             step.map(|step| rule(relid, &level, step, ahead.unwrap_or(0), keep)).transpose()?;
-        everywhere(table, SubpartChange::Retain(rule))?;
+        apply_everywhere(table, SubpartChange::Retain(rule))?;
         // A rule that cannot be followed from the table's last range raises its error here.
         due_of(relid).map(drop)
     };
@@ -95,25 +96,27 @@ fn rule(
         Spi::get_one_with_args::<String>("SELECT shardman.print_bound($1)", &[interval.into()])
     };
     let keep = keep.map(print).transpose()?.flatten();
-    Ok(Retention { step: print(step)?.unwrap_or_default(), ahead, keep })
+    Ok(Retention { step: print(step)?.required("the text of a step")?, ahead, keep })
 }
 
-/// Has a worker do what is due, now and then.
+/// Periodically starts a worker that creates and drops the ranges that are due.
 #[derive(Default)]
 pub struct Reconciler {
-    looked: Option<Instant>,
+    checked: Option<Instant>,
     worker: Option<DynamicBackgroundWorker>,
     last_error: LastError,
 }
 
 impl Reconciler {
-    /// Called outside of transactions, on each node.
+    /// Starts the worker if a range is due and this is the first active node. Called outside of transactions.
     pub fn look(&mut self, metadata: &Metadata, me: NodeId) {
         let is_working = self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok());
-        if is_working || self.looked.is_some_and(|looked| looked.elapsed() < LOOK) {
+        if is_working
+            || self.checked.is_some_and(|checked| checked.elapsed() < RETENTION_CHECK_INTERVAL)
+        {
             return;
         }
-        self.looked = Some(Instant::now());
+        self.checked = Some(Instant::now());
         let mut active = metadata.nodes().filter(|node| node.state == NodeState::Active);
         if active.next().map(|node| node.id) != Some(me) {
             return;
@@ -127,7 +130,7 @@ impl Reconciler {
     }
 }
 
-/// One range that is to come or to go.
+/// A range that is due to be created or dropped.
 #[derive(PartialEq)]
 struct Due {
     rel: pg_sys::Oid,
@@ -148,7 +151,7 @@ pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
     for due in all {
         let Due { rel, is_new, number, .. } = due;
         let done = in_transaction(|| {
-            Spi::run(TIMEOUT)?;
+            Spi::run(SET_LOCK_TIMEOUT)?;
             if is_new {
                 return create(rel, number, &due.bounds);
             }
@@ -187,26 +190,17 @@ fn tables_with_rules() -> Result<Vec<pg_sys::Oid>, Report> {
         return Ok(Vec::new());
     }
     let tables = "SELECT ARRAY(SELECT rel::pg_catalog.oid FROM shardman.retention ORDER BY 1)";
-    let found = Spi::connect(|client| client.select(tables, None, &[])?.first().get_one())?;
-    Ok(found.unwrap_or_default())
+    rows::select(tables, &[])?.pop().required("the list of tables with retention rules")
 }
 
 fn due_of(rel: pg_sys::Oid) -> Result<Vec<Due>, Report> {
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT action OPERATOR(pg_catalog.=) 'create', snum, partition_bound
+    let found = rows::select::<(bool, i32, Option<Vec<Option<String>>>)>(
+        "SELECT action OPERATOR(pg_catalog.=) 'create', snum, partition_bound
              FROM shardman.subparts_due($1::pg_catalog.regclass)",
-            None,
-            &[rel.into()],
-        )?;
-        let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
-            Ok(Due {
-                rel,
-                is_new: row.get(1)?.unwrap_or_default(),
-                number: row.get(2)?.unwrap_or_default(),
-                bounds: row.get(3)?.unwrap_or_default(),
-            })
-        };
-        rows.map(read).collect()
-    })
+        &[rel.into()],
+    )?;
+    let due = found.into_iter().map(|(is_new, number, bounds)| {
+        Ok(Due { rel, is_new, number, bounds: bounds.required("the pair of bounds of a range")? })
+    });
+    due.collect()
 }

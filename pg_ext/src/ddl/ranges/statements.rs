@@ -12,7 +12,7 @@ use pg::strings::text_of;
 use pgrx::pg_sys::{Node, NodeTag, Oid, RangeVar};
 use pgrx::prelude::*;
 
-use super::bounds::{evaluated, one_more};
+use super::bounds::{evaluated, new_subpart};
 use super::change;
 use crate::catalog::database::is_upgraded;
 use crate::catalog::{queries, ranges, registry};
@@ -22,7 +22,7 @@ use crate::catalog::{queries, ranges, registry};
 /// # Safety
 /// A valid CreateStmt.
 pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<bool, Report> {
-    // SAFETY: the caller's; a partition names one parent.
+    // SAFETY: `statement` is a valid CreateStmt, and that of a partition names one parent.
     unsafe {
         let create = &*statement;
         let parent = cells(create.inhRelations).find(|_| !create.partbound.is_null());
@@ -54,8 +54,11 @@ pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<boo
             return Ok(true);
         }
         let number = level.subparts.iter().map(|it| it.number + 1).max().unwrap_or(0);
-        let subpart = one_more(rel, &level, number, &range_of(rel, create.partbound)?)?;
-        change::everywhere(table, SubpartChange::Create(Subpart { name: Some(name), ..subpart }))?;
+        let subpart = new_subpart(rel, &level, number, &range_of(rel, create.partbound)?)?;
+        change::apply_everywhere(
+            table,
+            SubpartChange::Create(Subpart { name: Some(name), ..subpart }),
+        )?;
     }
     Ok(true)
 }
@@ -66,7 +69,7 @@ pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<boo
 /// A valid AlterTableStmt.
 pub unsafe fn alter_partition(statement: *mut pg_sys::AlterTableStmt) -> Result<bool, Report> {
     use pg_sys::AlterTableType::{AT_AttachPartition, AT_DetachPartition};
-    // SAFETY: the caller's; these commands stand alone, and have a PartitionCmd.
+    // SAFETY: `statement` is a valid AlterTableStmt; ATTACH and DETACH stand alone, and have a PartitionCmd.
     unsafe {
         let mut commands = cells::<pg_sys::AlterTableCmd>((*statement).cmds);
         let command =
@@ -91,7 +94,7 @@ pub unsafe fn alter_partition(statement: *mut pg_sys::AlterTableStmt) -> Result<
 /// # Safety
 /// A valid DropStmt.
 pub unsafe fn drop_partitions(statement: *mut pg_sys::DropStmt) -> Result<bool, Report> {
-    // SAFETY: the caller's; tables are named by lists of strings.
+    // SAFETY: `statement` is a valid DropStmt, which names tables by lists of strings.
     let found = unsafe {
         if (*statement).removeType != pg_sys::ObjectType::OBJECT_TABLE {
             return Ok(false);
@@ -181,12 +184,12 @@ unsafe fn find(
     look_up()
 }
 
-/// The table and the number of each range with that name in the first schema that has one, unless a relation comes first
-/// in the search path. SET SCHEMA can bring several together.
+/// The table and the number of each range with that name in the first schema that has one, unless a relation comes
+/// first in the search path. SET SCHEMA can bring several together.
 ///
 /// SAFETY: a valid RangeVar.
 unsafe fn named(name: *mut RangeVar) -> Result<Vec<(Oid, i32)>, Report> {
-    // SAFETY: the caller's; guarded look-ups, under the user's rights and search path.
+    // SAFETY: `name` is a valid RangeVar, whose parts are C strings or null.
     let (schemas, name) = unsafe {
         if !is_upgraded() {
             return Ok(Vec::new());
@@ -220,7 +223,7 @@ unsafe fn named(name: *mut RangeVar) -> Result<Vec<(Oid, i32)>, Report> {
 
 /// SAFETY: a valid bound, as the grammar makes it, for the table `rel`, which has ranges.
 unsafe fn range_of(rel: Oid, bound: *mut pg_sys::PartitionBoundSpec) -> Result<Range, Report> {
-    // SAFETY: the caller's; lists of expressions, empty for other bounds than ranges.
+    // SAFETY: `bound` is valid; its lists hold expressions, and are empty unless it is a range.
     unsafe {
         let one = |list, open| match cells::<Node>(list).collect::<Vec<_>>()[..] {
             [value] => value_of(rel, value, open),
@@ -237,7 +240,7 @@ unsafe fn range_of(rel: Oid, bound: *mut pg_sys::PartitionBoundSpec) -> Result<R
 ///
 /// SAFETY: an expression of the grammar.
 unsafe fn value_of(rel: Oid, value: *mut Node, open: &str) -> Result<Option<String>, Report> {
-    // SAFETY: the caller's; the cast follows the tag.
+    // SAFETY: `value` is a valid expression of the grammar, and the cast follows its tag.
     unsafe {
         if (*value).type_ == NodeTag::T_ColumnRef
             && text_of(pg_sys::NameListToString((*value.cast::<pg_sys::ColumnRef>()).fields))

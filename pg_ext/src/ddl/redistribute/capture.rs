@@ -1,15 +1,13 @@
-//! What changes in tables that are made anew: triggers on their partitions write it down, each on the
-//! node of its partition and in the transaction that makes the change. The coordinator of that transaction
-//! knows nothing of them.
-#![allow(unsafe_code)]
+//! Captures the changes of tables that are being rebuilt. Triggers on their partitions record them, each on the node of
+//! its partition and in the transaction that makes the change, whose coordinator knows nothing of them.
 
 use cluster::jobs::JobId;
 use cluster::redistribution::{name_of_changes, schema_of_job, watch, watching_function};
 use cluster::sharding::LeafName;
 use cluster::{PartitionNumber, TableId};
-use pg::Report;
 use pg::relation::qualified_name;
 use pg::transaction::in_transaction;
+use pg::{Report, rows, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -18,7 +16,7 @@ use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::in_use::changes_in;
 use crate::jobs::Tasking;
 
-/// Writers that come later wait as long.
+/// Limits the wait to create a trigger, since later writers queue behind it.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
 
 /// The columns of a key that tells the rows of a table apart, if it has one.
@@ -42,15 +40,14 @@ pub fn key_of(rel: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
     )
 }
 
-/// A partition of this node whose changes are not written down yet.
+/// A partition of this node whose changes are not recorded yet.
 struct Unwatched {
     name: String,
-    /// For the trigger.
+    /// The trigger's arguments.
     arguments: Vec<u32>,
 }
 
-/// Has the changes of this node's partitions written down from now on. Transactions that have changed
-/// rows before are over then.
+/// Starts to capture the changes of this node's partitions. Earlier writers have ended when it returns.
 pub fn watch_here(tasking: &Tasking) -> Result<String, Report> {
     let schema = schema_of_job(tasking.job.id);
     let alone = |work: &dyn Fn() -> Result<(), Report>| {
@@ -71,7 +68,7 @@ pub fn watch_here(tasking: &Tasking) -> Result<String, Report> {
     Ok(format!("{0} of {0} partitions", unwatched.len()))
 }
 
-/// The same for an ordinary table, in the running transaction.
+/// Starts to capture the changes of an ordinary table, in the current transaction.
 pub fn watch_ordinary(schema: &str, rel: pg_sys::Oid) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     watching_function(schema).iter().try_for_each(|sql| Spi::run(sql))?;
@@ -90,8 +87,7 @@ impl Unwatched {
         watch(schema, &self.name, &self.arguments, guarded)
             .iter()
             .try_for_each(|sql| Spi::run(sql))?;
-        // SAFETY: the table exists and is locked by us.
-        unsafe { pg_sys::CacheInvalidateRelcacheByRelid(self.arguments[0].into()) };
+        syscache::invalidate_relation(self.arguments[0].into());
         Ok(())
     }
 }
@@ -122,7 +118,7 @@ fn unwatched_of(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<Unwatche
     Ok(unwatched.collect())
 }
 
-/// The columns of the table for changes, by their numbers in the other one.
+/// The columns of the table of changes, by their numbers in `table`.
 fn noted_columns(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<u32>, Report> {
     let columns = Spi::get_one_with_args::<Vec<i32>>(
         "SELECT pg_catalog.array_agg(t.attnum::pg_catalog.int4 ORDER BY c.attnum)
@@ -142,26 +138,18 @@ struct Leaf {
 }
 
 fn leaves_here(table: pg_sys::Oid) -> Result<Vec<Leaf>, Report> {
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT c.oid, c.relname::pg_catalog.text,
+    let found = rows::select::<(pg_sys::Oid, String, bool)>(
+        "SELECT c.oid, c.relname::pg_catalog.text,
                     EXISTS (SELECT FROM pg_catalog.pg_trigger AS g
                             WHERE g.tgrelid OPERATOR(pg_catalog.=) c.oid
                               AND g.tgname OPERATOR(pg_catalog.=) 'shardman_changed')
              FROM pg_catalog.pg_partition_tree($1) AS i
                   JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
              WHERE c.relkind OPERATOR(pg_catalog.=) 'r' ORDER BY c.oid",
-            None,
-            &[table.into()],
-        )?;
-        let mut leaves = Vec::new();
-        for row in rows {
-            let name = row.get::<String>(2)?.unwrap_or_default();
-            let Some(name) = LeafName::parse(&name) else { continue };
-            let rel = row.get(1)?.unwrap_or_default();
-            let is_watched = row.get(3)?.unwrap_or_default();
-            leaves.push(Leaf { rel, number: name.partition, is_watched });
-        }
-        Ok(leaves)
-    })
+        &[table.into()],
+    )?;
+    let leaves = found.into_iter().filter_map(|(rel, name, is_watched)| {
+        Some(Leaf { rel, number: LeafName::parse(&name)?.partition, is_watched })
+    });
+    Ok(leaves.collect())
 }

@@ -1,6 +1,6 @@
-//! The trigger that writes down which rows of a partition change.
+//! The trigger that records which rows of a partition change.
 //!
-//! It costs each of them no more than a row more: no statement is planned, and no node is asked.
+//! Each change costs only one more row: no statement is planned, and no node is asked.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -8,7 +8,7 @@ use std::ffi::CString;
 use cluster::identifier::quote_identifier;
 use pg::relation::qualified_name;
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
 use pgrx::prelude::*;
 
@@ -22,21 +22,20 @@ pub extern "C-unwind" fn pg_finfo_note_changed_row_wrapper() -> &'static pg_sys:
     &V1
 }
 
-/// AFTER each row that changes, and BEFORE TRUNCATE. Its arguments are the OIDs of the partition and of the
-/// table for its changes, then the columns of that one, by their numbers in the sharded table: functions of
-/// triggers see that one and its rows in the place of the partition's (`triggers`).
+/// The trigger function, fired AFTER each changed row and BEFORE TRUNCATE. Its arguments are the OIDs of the partition
+/// and of its table of changes, then the latter's columns by their numbers in the sharded table: trigger functions see
+/// the sharded table and its rows in place of the partition's (`tables::triggers`).
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn note_changed_row_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
-    // SAFETY: PostgreSQL calls it; no destructor is live here.
-    unsafe { pg::callback(|| Ok(note(call)?)) }
+    // SAFETY: the function manager passes a valid `call`, and this frame has no destructors.
+    unsafe { pg::callback(|| Ok(record_change(call)?)) }
     Datum::null()
 }
 
 /// SAFETY: a call by the function manager.
-unsafe fn note(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
-    // SAFETY: the caller's; the context of a trigger's call is its TriggerData, whose trigger has as many
-    // arguments as it says.
+unsafe fn record_change(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
+    // SAFETY: `call` is valid. The context of a trigger's call is its TriggerData, with `tgnargs` arguments.
     let (data, arguments) = unsafe {
         let context = (*call).context;
         if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
@@ -57,11 +56,11 @@ unsafe fn note(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
     let changes = pg_sys::Oid::from(*changes);
     let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
     if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
-        // SAFETY: an open relation.
+        // SAFETY: a trigger's relation is open while it fires.
         let table = unsafe { (*data.tg_relation).rd_id };
         let names = columns.iter().map(|number| column_name(table, *number));
         let names = names.collect::<Vec<_>>().join(", ");
-        return note_all(pg_sys::Oid::from(*partition), changes, &names);
+        return record_all_rows(pg_sys::Oid::from(*partition), changes, &names);
     }
     // SAFETY: the rows are of the table; the other one is there as long as the trigger.
     unsafe {
@@ -84,30 +83,32 @@ fn misused() -> Report {
     )
 }
 
-/// Not by a query: the transaction's snapshot may be older than the table for changes.
+/// A column's quoted name. It uses no query, since the snapshot may be older than the table of changes.
 fn column_name(table: pg_sys::Oid, number: u32) -> String {
-    // SAFETY: a syscache look-up; a palloc'd name or an error.
-    let name = unsafe { text_of(pg_sys::get_attname(table, number as i16, false)) };
-    quote_identifier(&name)
+    quote_identifier(&syscache::column_name(table, number as i16))
 }
 
-/// Every row of a partition is about to be gone.
-fn note_all(partition: pg_sys::Oid, changes: pg_sys::Oid, columns: &str) -> Result<(), Report> {
+/// Records every row of a partition that is about to be truncated.
+fn record_all_rows(
+    partition: pg_sys::Oid,
+    changes: pg_sys::Oid,
+    columns: &str,
+) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     let (changes, partition) = (qualified_name(changes), qualified_name(partition));
     run_with_latest_snapshot(&format!("INSERT INTO {changes} SELECT {columns} FROM {partition}"))
 }
 
-/// TRUNCATE removes rows that the transaction's snapshot does not see, too. Nothing can come after this one:
-/// the partition is locked.
+/// Runs an INSERT with the latest snapshot, since TRUNCATE also removes rows that the transaction's does not see. No
+/// row can come later, because the partition is locked.
 fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
     let failed = || {
         let message = "could not write down which rows are truncated";
         Report::internal(message)
     };
     let statement = CString::new(statement).map_err(|_| failed())?;
-    // SAFETY: guarded calls in the order that SPI asks for; an error on the way unwinds, and the
-    // transaction's end cleans SPI up.
+    // SAFETY: the calls follow the order that SPI requires; an error on the way unwinds, and the transaction's end
+    // cleans SPI up.
     unsafe {
         if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
             return Err(failed());
@@ -131,12 +132,12 @@ fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
     }
 }
 
-/// Each with whether it is null.
+/// The values of some columns, each with whether it is null.
 type Values = Vec<(Datum, bool)>;
 
 /// SAFETY: an open relation, a row of it, and numbers of its columns.
 unsafe fn values_of(table: pg_sys::Relation, row: HeapTuple, columns: &[u32]) -> Values {
-    // SAFETY: the caller's; guarded; room for all columns.
+    // SAFETY: `table` is open, `row` is one of its rows, and both arrays have room for all columns.
     unsafe {
         let descriptor = (*table).rd_att;
         let count = (*descriptor).natts as usize;
@@ -150,11 +151,11 @@ unsafe fn values_of(table: pg_sys::Relation, row: HeapTuple, columns: &[u32]) ->
     }
 }
 
-/// Byte for byte: what only looks different is written down twice, which does no harm.
+/// Whether values are equal byte for byte. Equal ones that are stored differently are recorded twice, harmlessly.
 ///
 /// SAFETY: an open relation, and values of these columns of it.
 unsafe fn are_same(table: pg_sys::Relation, columns: &[u32], old: &Values, new: &Values) -> bool {
-    // SAFETY: the caller's; a value by reference has as many bytes as its type or itself says.
+    // SAFETY: `table` is open, and a value by reference has as many bytes as its type or its header says.
     unsafe {
         let all = compat::attributes((*table).rd_att);
         columns.iter().zip(old.iter().zip(new)).all(|(number, (old, new))| {
@@ -178,7 +179,7 @@ unsafe fn are_same(table: pg_sys::Relation, columns: &[u32], old: &Values, new: 
 
 /// SAFETY: a table with columns of these values' types.
 unsafe fn write(changes: pg_sys::Oid, values: &Values) {
-    // SAFETY: the caller's; guarded calls; the slot has room for its columns.
+    // SAFETY: `changes` has a column of the right type for each value, and the slot has room for all of them.
     unsafe {
         let relation = pg_sys::table_open(changes, pg_sys::RowExclusiveLock as pg_sys::LOCKMODE);
         let slot =

@@ -1,10 +1,9 @@
-//! Whether a job can make tables anew while they are written.
+//! Whether a job can rebuild tables while they are written.
 #![allow(unsafe_code)]
 
 use cluster::metadata::LogVersion;
 use pg::relation::qualified_name;
-use pg::transaction;
-use pg::{Report, compat};
+use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
 
 use super::capture::key_of;
@@ -18,10 +17,10 @@ use crate::ddl::common::dependents;
 use crate::node::serving;
 use crate::schema_change;
 
-/// Smaller ordinary tables are copied about as soon as a job would switch.
+/// The size from which a job converts an ordinary table. Smaller ones are copied in about the time of a cutover.
 const LARGE: i64 = 8 << 20;
 
-/// It can if the transaction is this statement alone, and something tells rows apart.
+/// Whether a job can rebuild `rels` online: the statement must be its whole transaction, and the rows must have a key.
 pub fn is_online(rels: &[pg_sys::Oid]) -> Result<bool, Report> {
     let is_block = transaction::is_in_block();
     // In a function that has changed the schema the job would wait for this transaction.
@@ -55,8 +54,8 @@ pub fn obstacle(rel: pg_sys::Oid) -> Result<Option<&'static str>, Report> {
     })
 }
 
-/// The same for an ordinary table: a large one, of which nothing is lost when another takes its place. What is
-/// wrong with the call is left to the user's transaction to say.
+/// Whether a job should convert an ordinary table: a large one, of which nothing is lost when it is replaced. Errors in
+/// the call are left to the user's transaction to report.
 pub fn is_for_a_job(rel: pg_sys::Oid) -> Result<bool, Report> {
     if !is_called_by_client() || !is_upgraded() || check_session().is_err() {
         return Ok(false);
@@ -128,7 +127,7 @@ fn has_done_more() -> Result<bool, Report> {
 }
 
 fn forces_row_security(rel: pg_sys::Oid) -> bool {
-    // SAFETY: a guarded call; the relation is closed again.
+    // SAFETY: the relation's cache entry is null, or valid until it is closed below.
     unsafe {
         let relation = pg_sys::RelationIdGetRelation(rel);
         if relation.is_null() {

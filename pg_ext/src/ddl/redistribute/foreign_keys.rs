@@ -1,18 +1,18 @@
-//! Foreign keys come back without a look at the rows, and are validated when nothing waits for it.
+//! The foreign keys of rebuilt tables. They are added without checking rows, and validated when that blocks nobody.
 
 use std::fmt;
 
-use pg::{Report, transaction};
+use pg::{Report, rows, transaction};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{ActingAs, queries};
 use crate::jobs;
 
-/// One that was valid before its table was made anew; quoted.
+/// A foreign key that was valid before its table was rebuilt. Its names are quoted.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub struct ForeignKey {
-    /// Qualified.
+    /// The qualified name of the referencing table.
     table: String,
     name: String,
 }
@@ -24,8 +24,8 @@ impl fmt::Display for ForeignKey {
 }
 
 impl ForeignKey {
-    /// Validates it, unless it is gone. The table's owner acts: the role that has submitted the job may have
-    /// lost its rights.
+    /// Validates the key unless it has been dropped. Acts as the table's owner, since the role that submitted the job
+    /// may have lost its privileges.
     pub fn validate(&self) -> Result<(), Report> {
         const GONE: [PgSqlErrorCode; 2] =
             [PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT, PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE];
@@ -46,26 +46,18 @@ impl ForeignKey {
     }
 }
 
-/// Those from and to tables that are valid.
+/// The valid foreign keys from and to `rels`.
 pub fn valid(rels: Vec<pg_sys::Oid>) -> Result<Vec<ForeignKey>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), pg_catalog.quote_ident(k.conname)
+    let keys = rows::select::<(String, String)>(
+        "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), pg_catalog.quote_ident(k.conname)
              FROM pg_catalog.pg_constraint AS k
                   JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.conrelid
                   JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
              WHERE k.contype OPERATOR(pg_catalog.=) 'f' AND k.convalidated
                AND (k.conrelid OPERATOR(pg_catalog.=) ANY ($1) OR k.confrelid OPERATOR(pg_catalog.=) ANY ($1))
                AND k.conrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table UNION ALL SELECT pg_catalog.unnest($1))",
-            None,
-            &[rels.into()],
-        )?;
-        let mut keys = Vec::new();
-        for row in rows {
-            let text = |at| Ok::<_, Report>(row.get::<String>(at)?.unwrap_or_default());
-            keys.push(ForeignKey { table: text(1)?, name: text(2)? });
-        }
-        Ok(keys)
-    })
+        &[rels.into()],
+    )?;
+    Ok(keys.into_iter().map(|(table, name)| ForeignKey { table, name }).collect())
 }

@@ -1,5 +1,4 @@
-//! Which tables are made anew, and with which options and partitions.
-#![allow(unsafe_code)]
+//! Which tables are rebuilt, and with which options and partitions.
 
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Present, Redistribution};
@@ -8,9 +7,8 @@ use cluster::sharding::{
     LEAF_SCHEMA, Layout, MAX_PARTITIONS, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
     TableDefinition,
 };
-use pg::Report;
 use pg::relation::{owner_of, printed_name};
-use pg::syscache;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -27,8 +25,8 @@ pub fn sharded(wanted: &Redistribution) -> Result<Option<ShardedTable>, Report> 
     Ok(registry()?.table(table).cloned())
 }
 
-/// That table, and those that get other partitions with it.
-pub fn concerned(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Report> {
+/// The table that is named, and the colocated ones that are repartitioned with it.
+pub fn affected_tables(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Report> {
     if let Present::Ordinary(node, rel) = wanted.table {
         return Ok((node == my_identity()?.node_id).then_some(rel.into()).into_iter().collect());
     }
@@ -39,13 +37,13 @@ pub fn concerned(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Report> {
             || wanted.is_of_group() && it.group_id == table.group_id && changes_in(it).is_none()
     };
     let all: Vec<_> = registry()?.tables().iter().filter(is_along).map(|it| it.rel).collect();
-    // A distributed schema keeps its own.
+    // A distributed schema keeps its partitioning.
     let schemas =
         all.iter().map(|rel| is_in_distributed_schema(*rel)).collect::<Result<Vec<_>, _>>()?;
     Ok(if schemas.contains(&true) { vec![table.rel] } else { all })
 }
 
-/// Whether a table is in one.
+/// Whether a table is in a distributed schema.
 pub fn is_in_distributed_schema(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(distributed_schemas::find_home(syscache::schema_of(rel))?.is_some())
 }
@@ -146,7 +144,7 @@ fn shared_sequences(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
     Ok(names.into_iter().flatten().collect())
 }
 
-/// Why a table stays as it is.
+/// The error for a table that cannot be redistributed.
 pub fn refused(rel: pg_sys::Oid, why: &str, hint: &str) -> Report {
     Report::not_supported(format!("cannot redistribute table {}", printed_name(rel)))
         .detail(why.to_owned())

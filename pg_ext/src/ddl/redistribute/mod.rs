@@ -1,4 +1,4 @@
-//! Tables that become others: `shardman.redistribute_table()` and its kin.
+//! Rebuilds tables with another distribution: `shardman.redistribute_table()` and related functions.
 //!
 //! All is done by ordinary statements: `cluster::redistribution` has them. A job makes the new table while
 //! the present one is used (`online`). Within a transaction block, and where nothing tells rows apart, the
@@ -49,7 +49,7 @@ fn redistribute_table(
     redistribute(rel, distributed_by, num_parts, colocate_with, None).or_raise();
 }
 
-/// Changes what was said when a table was made: these options, each with its value.
+/// Changes distribution options that were given when a table was created.
 pub fn change(rel: pg_sys::Oid, options: &[StorageParameter]) -> Result<(), Report> {
     let value = |name: &str| options.iter().find(|it| it.name == name)?.value.as_deref();
     let number = |name: &str| {
@@ -94,7 +94,7 @@ fn redistribute(
     })
 }
 
-/// A table by the name that it has for the user, as it is called under any search path.
+/// Resolves a table's name under the user's search path, and returns it qualified.
 fn qualified(name: &str) -> Result<String, Report> {
     let found = queries::look_up::<pg_sys::Oid>(
         "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
@@ -180,7 +180,7 @@ fn of_sharded(rel: pg_sys::Oid, goal: Goal) -> Result<Redistribution, Report> {
     Ok(Redistribution::new(Present::Sharded(table), qualified_name(rel), goal))
 }
 
-/// Makes sharded tables anew: by a job, or else in the user's transaction.
+/// Rebuilds sharded tables: by a job, or else in the user's transaction.
 fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     check_session()?;
     let schema = schema_of(&random_hex(4)?);
@@ -200,7 +200,7 @@ fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
         it.open.iter().chain([&it.copy]).chain(&it.indexes).try_for_each(|sql| run(sql))?;
     }
     tables.take_views_along()?;
-    tables.take_places(&made, &[])?;
+    tables.replace_tables(&made, &[])?;
     let levels = replica_levels::levels()?;
     if tables.groups()?.iter().any(|group| levels.get(group).is_some_and(|level| *level > 0)) {
         ereport!(

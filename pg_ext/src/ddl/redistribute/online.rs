@@ -1,9 +1,8 @@
-//! Tables are made anew while they are used: what the job does, each piece in a transaction of its own.
+//! The steps of the job that rebuilds tables while they are used, each in a transaction of its own.
 //!
-//! First the new tables are made, and triggers write down which rows change from then on (`watching`). Then
-//! the rows are copied, all as they are at one instant. What has changed since is copied again, row by row and
-//! again all at one instant, until little is left. The rest waits for a lock, under which the new tables
-//! take the places of the present ones.
+//! First the new tables are created, and triggers record which rows change from then on (`capture`). Then all rows are
+//! copied under one snapshot of the cluster. Rows that have changed since are copied again, each round under one such
+//! snapshot, until few are left. The cutover copies the rest under a lock, and replaces the present tables.
 #![allow(unsafe_code)]
 
 use std::time::Instant;
@@ -14,15 +13,14 @@ use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
 use cluster::{NodeId, TableId};
 use pg::guc::with_settings;
-use pg::strings::text_of;
-use pg::{Report, transaction};
+use pg::{Report, rows, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::capture::{key_of, watch_ordinary};
 use super::columns::equality_of;
 use super::eligibility::obstacle;
 use super::foreign_keys::{self, ForeignKey};
-use super::goal::{concerned, layout, sharded};
+use super::goal::{affected_tables, layout, sharded};
 use super::rebuild::{Rebuild, definition, drop_schema, run};
 use super::throttle::Pacing;
 use crate::catalog::distribution_key::is_whole;
@@ -39,14 +37,14 @@ use crate::txn::snapshot;
 /// A job's tables.
 pub struct Online<'a> {
     job: JobId,
-    /// The role that has submitted it.
+    /// The role that submitted the job.
     user: &'a str,
     wanted: &'a Redistribution,
     schema: String,
 }
 
 impl<'a> Online<'a> {
-    /// Of a job that has been asked for this.
+    /// The tables of `job`, which is to carry out `wanted`.
     pub fn of(job: &'a Job, wanted: &'a Redistribution) -> Self {
         Online { job: job.id, user: &job.owner, wanted, schema: schema_of_job(job.id) }
     }
@@ -59,7 +57,7 @@ impl<'a> Online<'a> {
         let _acting = ActingAs::client(tables.owner);
         let is_ordinary = matches!(self.wanted.table, Present::Ordinary(..));
         if is_ordinary {
-            // The right to change the schema does not keep others from altering it.
+            // The DDL lock does not keep others from altering it.
             jobs::give_up_locks_soon()?;
             tables.lock_writers_out()?;
         }
@@ -99,7 +97,7 @@ impl<'a> Online<'a> {
 
     /// Copies all rows.
     pub fn copy(&self) -> Result<(), Report> {
-        at_one_instant(|| {
+        with_cluster_snapshot(|| {
             let tables = self.tables()?;
             let _acting = ActingAs::restricted(tables.owner);
             self.each_changes(&tables, |rel, changes| {
@@ -111,9 +109,9 @@ impl<'a> Online<'a> {
         })
     }
 
-    /// Copies what has changed since. Returns how many rows that were.
+    /// Copies the rows that have changed since the last copy, and returns their number.
     pub fn catch_up(&self) -> Result<usize, Report> {
-        at_one_instant(|| {
+        with_cluster_snapshot(|| {
             let tables = self.tables()?;
             let _acting = ActingAs::restricted(tables.owner);
             let mut count = 0;
@@ -130,8 +128,8 @@ impl<'a> Online<'a> {
         foreign_keys::valid(self.tables()?.rels)
     }
 
-    /// The new tables take the places of the present ones, which had this shape when
-    /// their changes began to be written down. `keys` will be validated. Returns since when others wait.
+    /// The cutover: replaces the present tables, which had `shape` when the capture of their changes began. `keys` will
+    /// be validated afterwards. Returns since when other sessions have been locked out.
     pub fn switch(&self, shape: &str, keys: &[ForeignKey]) -> Result<Instant, Report> {
         let _ours = Ours::begin(self.job);
         lock_ddl()?;
@@ -156,7 +154,7 @@ impl<'a> Online<'a> {
             })?;
         }
         let made = tables.describe()?;
-        tables.take_places(&made, &names)?;
+        tables.replace_tables(&made, &names)?;
         Ok(since)
     }
 
@@ -171,21 +169,18 @@ impl<'a> Online<'a> {
     }
 
     fn is_in_schema(&self, rel: pg_sys::Oid) -> bool {
-        // SAFETY: syscache look-ups; a palloc'd name or null.
-        unsafe {
-            text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) == self.schema
-        }
+        syscache::schema_name_of(rel) == self.schema
     }
 
     /// How many replicas in sync the new tables and the tables of their unique keys lack, of those
     /// that the active nodes can hold.
-    pub fn missing_replicas(&self, is_switched: bool) -> Result<u64, Report> {
+    pub fn missing_replicas(&self, is_cut_over: bool) -> Result<u64, Report> {
         let registry = registry()?;
         let named = queries::look_up::<pg_sys::Oid>(
             "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
             &[self.wanted.relation.as_str().into()],
         )?;
-        let is_new = |table: &&ShardedTable| match is_switched {
+        let is_new = |table: &&ShardedTable| match is_cut_over {
             true => Some(table.rel) == named,
             false => self.is_in_schema(table.rel) && changes_in(table).is_none(),
         };
@@ -214,14 +209,14 @@ impl<'a> Online<'a> {
         Ok(found == Some(true))
     }
 
-    /// Drops what was made.
+    /// Drops the tables, triggers and schema that the job has created.
     pub fn take_back(&self) -> Result<(), Report> {
         let _ours = Ours::begin(self.job);
         if self.is_over()? {
             return Ok(());
         }
         jobs::give_up_locks_soon()?;
-        // Triggers go. Whatever has kept the tables from it does not keep them from this.
+        // The triggers are dropped, too. What has prevented the rebuild must not prevent its cleanup.
         if let Some(tables) = Rebuild::unchecked(self.wanted, self.schema.clone())? {
             let _acting = ActingAs::client(tables.owner);
             tables.lock_all_out()?;
@@ -240,20 +235,20 @@ impl<'a> Online<'a> {
         drop_schema(&self.schema, &[])
     }
 
-    /// As the role that has submitted the job.
+    /// Finds and checks the tables, as the role that submitted the job.
     fn tables(&self) -> Result<Rebuild<'a>, Report> {
         let _acting = ActingAs::user(jobs::role_of(self.user)?);
         Rebuild::of(self.wanted, self.schema.clone())
     }
 
-    /// What has to stay as it is for all changes to be written down and to fit the new table: the `layout`
-    /// in the first line, and the `options` after it.
+    /// What has to stay as it is for all changes to be recorded and to fit the new table: the `layout` in the first
+    /// line, and the `options` after it.
     fn shape(&self) -> Result<String, Report> {
         Ok(format!("{}\n{}", self.layout()?, self.options()?))
     }
 
     fn options(&self) -> Result<String, Report> {
-        let tables = [concerned(self.wanted)?.into()];
+        let tables = [affected_tables(self.wanted)?.into()];
         let read = || queries::look_up::<String>(include_str!("options.sql"), &tables);
         let options: String = with_settings(&[SEARCH_PATH], read)?.into_iter().collect();
         Ok(match self.wanted.table {
@@ -269,7 +264,7 @@ impl<'a> Online<'a> {
         Ok(self.groups()?.into_iter().map(|it| registry.placement(it).map(<[_]>::to_vec)).collect())
     }
 
-    /// A removal leaves the placement as it is, but the rows that were copied to the node are gone.
+    /// Fails if a node of the tables was removed: the placement stays, but the rows that were copied there are gone.
     fn check_nodes(&self) -> Result<(), Report> {
         let registry = registry()?;
         let mut nodes = self.placements()?.into_iter().flatten().flatten();
@@ -302,7 +297,7 @@ impl<'a> Online<'a> {
         Ok(versions.unwrap_or_default())
     }
 
-    /// Fails if it is not what it was.
+    /// Fails if the tables no longer have `shape`.
     pub fn check_shape(&self, shape: &str) -> Result<(), Report> {
         self.check_nodes()?;
         // A job that release 0.2.0 has begun has only the first line.
@@ -336,7 +331,7 @@ impl<'a> Online<'a> {
         mut work: impl FnMut(pg_sys::Oid, &Changes<'_>) -> Result<(), Report>,
     ) -> Result<(), Report> {
         for rel in tables.rels.iter().copied() {
-            let (definition, key) = (definition(rel)?, key_of(rel)?.unwrap_or_default());
+            let (definition, key) = (definition(rel)?, key_of(rel)?.ok_or_else(|| self.altered())?);
             let equality = |column: &ColumnDefinition| equality_of(rel, &column.name);
             work(rel, &Changes::new(&definition, &key, &self.schema, equality)?)?;
         }
@@ -344,38 +339,29 @@ impl<'a> Online<'a> {
     }
 }
 
-/// Makes the new table's rows what they are in the present one, where it has changed. Returns how many
-/// have.
+/// Copies the changed rows of the present table to the new one, and returns their number.
 fn copy_changed(changes: &Changes<'_>) -> Result<usize, Report> {
-    let parts = Spi::connect(|client| {
-        let rows = client.select(&changes.read(), None, &[])?;
-        let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
-            let count = row.get::<i64>(1)?.unwrap_or_default();
-            Ok::<_, Report>((count as usize, row.get::<Vec<String>>(2)?.unwrap_or_default()))
-        };
-        rows.map(read).collect::<Result<Vec<_>, _>>()
-    })?;
-    // First all that is gone: another row may have its unique values.
+    let parts = rows::select::<(i64, Vec<String>)>(&changes.read(), &[])?;
+    // All deletions come first: another row may have taken the unique values of a deleted one.
     parts.iter().try_for_each(|(_, rows)| run(&changes.delete(rows)))?;
     parts.iter().try_for_each(|(_, rows)| run(&changes.copy(rows)))?;
-    Ok(parts.iter().map(|(count, _)| count).sum())
+    Ok(parts.iter().map(|(count, _)| *count as usize).sum())
 }
 
-/// A transaction that sees all nodes at one instant.
-fn at_one_instant<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+/// Runs `work` in a transaction whose snapshot shows all nodes at one instant.
+fn with_cluster_snapshot<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     transaction::catching_errors(|| {
-        // SAFETY: guarded calls in a worker that is in no transaction; an error in between ends in
-        // `outside`.
+        // SAFETY: this worker is in no transaction, and `catching_errors` aborts the new one after an error.
         unsafe {
             pg_sys::SetCurrentStatementStartTimestamp();
             pg_sys::StartTransactionCommand();
             pg_sys::XactIsoLevel = pg_sys::XACT_REPEATABLE_READ as i32;
         }
         snapshot::after_setting(false, false)?;
-        // SAFETY: as above.
+        // SAFETY: the transaction has begun, and the snapshot is popped below or by its abort.
         unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot()) };
         let value = work()?;
-        // SAFETY: as above.
+        // SAFETY: the active snapshot and the transaction are those that this function has begun.
         unsafe {
             pg_sys::PopActiveSnapshot();
             pg_sys::CommitTransactionCommand();

@@ -1,4 +1,4 @@
-//! Tables that are made anew in a schema of their own, and then take the places of the present ones.
+//! Rebuilds tables in a schema of their own, and then replaces the present ones with them.
 
 use cluster::TableId;
 use cluster::ddl::TableLock;
@@ -6,12 +6,12 @@ use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::redistribution::{Remaking, remake, take_views_along, without_a_look};
 use cluster::sharding::TableDefinition;
-use pg::Report;
 use pg::relation::{check_owner, qualified_name};
+use pg::{Report, rows};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use super::goal::{concerned, is_in_distributed_schema, layout, options, refused};
+use super::goal::{affected_tables, is_in_distributed_schema, layout, options, refused};
 use crate::catalog::grantors::sets_grantors;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::printed::as_printed;
@@ -31,19 +31,19 @@ use crate::schema_change::switched::{note_switch, run_everywhere};
 use crate::schema_change::table_locks::keep_off;
 use crate::tables::unique;
 
-/// Tables of one owner that are made anew together.
+/// Tables of one owner that are rebuilt together.
 pub struct Rebuild<'a> {
     pub rels: Vec<pg_sys::Oid>,
     pub owner: pg_sys::Oid,
-    /// Where the new ones are at first.
+    /// The schema in which the new tables are built.
     pub schema: String,
     wanted: &'a Redistribution,
-    /// Of the present ones.
+    /// The qualified names of the present tables.
     names: Vec<String>,
 }
 
 impl<'a> Rebuild<'a> {
-    /// Of tables that the current user owns and that nothing keeps from it.
+    /// Finds the tables to rebuild, and checks that the current user owns them and that nothing prevents it.
     pub fn of(wanted: &'a Redistribution, schema: String) -> Result<Self, Report> {
         let Some(tables) = Rebuild::unchecked(wanted, schema)? else {
             return Err(Report::new(
@@ -73,9 +73,9 @@ impl<'a> Rebuild<'a> {
         Ok(tables)
     }
 
-    /// Of tables that something may keep from it by now; none if this node does not have them.
+    /// Finds the tables to rebuild without checking for obstacles; `None` if this node does not have them.
     pub fn unchecked(wanted: &'a Redistribution, schema: String) -> Result<Option<Self>, Report> {
-        let rels = concerned(wanted)?;
+        let rels = affected_tables(wanted)?;
         let Some(owner) = rels.first().map(|rel| owner_of(*rel)).transpose()?.flatten() else {
             return Ok(None);
         };
@@ -83,12 +83,12 @@ impl<'a> Rebuild<'a> {
         Ok(Some(Rebuild { rels, owner, schema, wanted, names }))
     }
 
-    /// Keeps others from writing to the present ones.
+    /// Locks the present tables against writes.
     pub fn lock_writers_out(&self) -> Result<(), Report> {
         lock(&self.names, "SHARE ROW EXCLUSIVE")
     }
 
-    /// Keeps others from using the present ones. The owner acts.
+    /// Locks the present tables against all use. The caller acts as their owner.
     pub fn lock_all_out(&self) -> Result<(), Report> {
         let mut rels = self.rels.iter().copied();
         rels.try_for_each(|rel| keep_off(rel, TableLock::AccessExclusive))?;
@@ -96,7 +96,7 @@ impl<'a> Rebuild<'a> {
         lock(&self.names, "ACCESS EXCLUSIVE")
     }
 
-    /// Locks the new tables and those of their unique keys, with all partitions. A node that has committed the switch
+    /// Locks the new tables and those of their unique keys, with all partitions. A node that has committed the cutover
     /// sends statements to one that has not, where they must wait for the last changes.
     pub fn lock_new(&self) -> Result<(), Report> {
         for rel in &self.rels {
@@ -109,7 +109,7 @@ impl<'a> Rebuild<'a> {
         Ok(())
     }
 
-    /// How each is made, as they are now.
+    /// The statements that rebuild each table, from its current definition.
     pub fn describe(&self) -> Result<Vec<Remaking>, Report> {
         let mut wanted = options(self.wanted, &self.schema);
         let describe = |rel: &pg_sys::Oid| {
@@ -168,23 +168,23 @@ impl<'a> Rebuild<'a> {
         )?;
         let (schema, table) = (&self.schema, quote_identifier(&present.name));
         let mut statements = Vec::new();
-        for row in &indexes {
-            let [Some(index), tablespace, is_clustered] = row.as_slice() else { continue };
-            if let Some(name) = tablespace
+        for (index, tablespace, is_clustered) in
+            rows::parse_all::<(String, Option<String>, bool)>(&indexes)?
+        {
+            if let Some(name) = &tablespace
                 && (matches!(self.wanted.goal, Goal::Ordinary(_)) || is_on_every_node(name)?)
             {
                 let name = quote_identifier(name);
                 statements.push(format!("ALTER INDEX {schema}.{index} SET TABLESPACE {name}"));
             }
-            if is_clustered.as_deref() == Some("t") && matches!(self.wanted.goal, Goal::Replicated)
-            {
+            if is_clustered && matches!(self.wanted.goal, Goal::Replicated) {
                 statements.push(format!("ALTER TABLE {schema}.{table} CLUSTER ON {index}"));
             }
         }
         Ok(statements)
     }
 
-    /// Makes the schema and the new ones, without rows and indexes. The owner acts.
+    /// Creates the schema and the new tables, without rows and indexes. The caller acts as their owner.
     pub fn create(&self) -> Result<Vec<Remaking>, Report> {
         self.create_schema()?;
         self.rels.iter().try_for_each(|rel| share_used_sequences(*rel))?;
@@ -209,7 +209,7 @@ impl<'a> Rebuild<'a> {
         Ok(groups)
     }
 
-    /// Makes the schema, on this node: what tables need comes along to others.
+    /// Creates the schema on this node. It reaches the others as a dependency of its tables.
     fn create_schema(&self) -> Result<(), Report> {
         let owner = role_name(self.owner);
         let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
@@ -227,9 +227,9 @@ impl<'a> Rebuild<'a> {
         })
     }
 
-    /// Puts the new tables, which have the rows, into the places of the present ones. `others` go with
-    /// those. The owner acts. Foreign keys are left to be validated if there are `others`.
-    pub fn take_places(&self, made: &[Remaking], others: &[String]) -> Result<(), Report> {
+    /// Replaces the present tables with the filled new ones, and drops `others` with the former. The caller acts as the
+    /// owner. If there are `others`, foreign keys are left to be validated.
+    pub fn replace_tables(&self, made: &[Remaking], others: &[String]) -> Result<(), Report> {
         let each = |statements: fn(&Remaking) -> &Vec<String>| {
             let all = made.iter().flat_map(statements);
             all.into_iter().try_for_each(|sql| run(sql))
@@ -242,7 +242,7 @@ impl<'a> Rebuild<'a> {
         let dropped: Vec<_> = others.iter().chain(&self.names).map(String::as_str).collect();
         run(&format!("DROP TABLE {}", dropped.join(", ")))?;
         {
-            // The owner may have lost the right to make tables in the schema.
+            // The owner may have lost the privilege to create tables in the schema.
             let _acting = ActingAs::owner_of_the_catalogs();
             made.iter().try_for_each(|it| run(&it.replace))?;
             // Not broadcast, whatever the session's settings are.
@@ -269,14 +269,14 @@ impl<'a> Rebuild<'a> {
     }
 }
 
-/// Locks tables as a superuser: an owner may have revoked its own rights that LOCK TABLE asks for.
+/// Locks tables as a superuser: an owner may have revoked its own privileges that LOCK TABLE asks for.
 fn lock(tables: &[String], mode: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     run(&format!("LOCK TABLE {} IN {mode} MODE", tables.join(", ")))
 }
 
-/// Drops a schema where tables were made anew, on every node, with functions that are in it. Snapshots from
-/// before do not see the rows of those colocation groups.
+/// Drops a schema where tables were rebuilt, on every node, with functions that are in it. Snapshots from before do not
+/// see the rows of those colocation groups.
 pub fn drop_schema(schema: &str, groups: &[TableId]) -> Result<(), Report> {
     let moved = groups.iter().map(|group| {
         format!(
@@ -291,7 +291,7 @@ pub fn drop_schema(schema: &str, groups: &[TableId]) -> Result<(), Report> {
     note_changed_placement()
 }
 
-/// What a sharded or an ordinary table is. The latter has no placement.
+/// The definition of a sharded or an ordinary table. The latter has no placement.
 pub fn definition(rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
     if let Some(table) = registry()?.table_of(rel) {
         return definition_of(table);
@@ -302,7 +302,7 @@ pub fn definition(rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
     Ok(TableDefinition { sequences: sequences.collect::<Result<_, _>>()?, ..definition })
 }
 
-/// Without a lock: the session may wait for a job that needs the table.
+/// A table's owner, read without a lock: the session may wait for a job that needs the table.
 fn owner_of(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
     queries::look_up::<pg_sys::Oid>(
         "SELECT relowner FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
@@ -310,7 +310,7 @@ fn owner_of(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
     )
 }
 
-/// As the user would.
+/// Runs a generated statement through the same checks as a user's.
 pub fn run(statement: &str) -> Result<(), Report> {
     as_printed(|| Ok(Spi::run(statement)?))
 }

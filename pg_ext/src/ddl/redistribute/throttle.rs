@@ -10,17 +10,17 @@ use pgrx::prelude::*;
 use crate::transfer::Pace;
 
 thread_local! {
-    /// With the bytes so far.
+    /// The throttle and progress report of the running copy, and the bytes copied so far.
     static COPY: RefCell<Option<(Pace, CopyProgress, i64)>> = const { RefCell::new(None) };
 }
 
-/// While alive, rows of a table are copied.
+/// Throttles and reports the copy of a table's rows for as long as it is alive.
 pub struct Pacing(());
 
 impl Pacing {
-    /// Of this table.
+    /// Begins to throttle the copy of `rel`.
     pub fn begin(rel: pg_sys::Oid) -> Pacing {
-        // SAFETY: guarded; the lock waits, answering to cancel.
+        // SAFETY: `table` stays open and locked while its size is read.
         let blocks = unsafe {
             let table = PgRelation::with_lock(rel, pg_sys::AccessShareLock as i32);
             let main = pg_sys::ForkNumber::MAIN_FORKNUM;

@@ -1,13 +1,13 @@
 //! What `ALTER TABLE` may do to a replicated table.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::ptr::null_mut;
 
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
+use pg::rows::Required;
 use pg::strings::text_of;
-use pg::{Report, functions};
+use pg::{Report, functions, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, ReplicatedTable, definition_of_replicated, registry};
@@ -30,7 +30,7 @@ pub unsafe fn check_alter(
 ) -> Result<bool, Report> {
     use pg_sys::AlterTableType as Alter;
     let mut may_differ = values.may_differ();
-    // SAFETY: the grammar's node types.
+    // SAFETY: `cmds` holds AlterTableCmd nodes, and the grammar gives each the `def` that its subtype calls for.
     unsafe {
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             match (*command).subtype {
@@ -97,9 +97,12 @@ pub unsafe fn check_alter(
             }
         }
     }
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid AlterTableStmt, which names a relation.
     let rel = unsafe { relation_of((*statement).relation) };
-    if may_differ && rel.is_some_and(|rel| registry().is_ok_and(|it| it.logged_of(rel).is_some())) {
+    if may_differ
+        && let Some(rel) = rel
+        && registry()?.logged_of(rel).is_some()
+    {
         return Err(refused_for_replicated("compute values for the rows of a table with a log")
             .detail("Each node would come to values of its own.")
             .hint("Add the column without default, fill it by UPDATE, then set the default."));
@@ -143,7 +146,7 @@ unsafe fn is_computed(expression: *mut pg_sys::Node) -> bool {
 ///
 /// SAFETY: `column` is valid, as the grammar makes it.
 unsafe fn takes_computed_default_of_type(column: *mut pg_sys::ColumnDef) -> bool {
-    // SAFETY: the caller's; guarded catalogue look-ups.
+    // SAFETY: `column` is a valid ColumnDef with a type name, and only a type that exists is looked up further.
     unsafe {
         let has_own = cells::<pg_sys::Constraint>((*column).constraints)
             .any(|constraint| (*constraint).contype == pg_sys::ConstrType::CONSTR_DEFAULT);
@@ -181,7 +184,7 @@ pub fn check_key_values(rel: pg_sys::Oid, values: &Values) -> Result<(), Report>
     Ok(())
 }
 
-/// Looks at the table that a statement has left: nodes must be able to get it.
+/// Checks that the table which a statement has left can be created on the other nodes.
 pub fn check_result(table: ReplicatedTable) -> Result<(), Report> {
     check_if_referenced(table.rel)?;
     let keys = definition_of_replicated(table)?.foreign_keys;
@@ -210,7 +213,7 @@ pub fn check_result(table: ReplicatedTable) -> Result<(), Report> {
     }
 }
 
-/// The same if a foreign key on this node references the table.
+/// Checks that a replicated table may be referenced, if a foreign key on this node does so.
 pub fn check_if_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
     let is_concerned = registry()?.replicated_of(rel).is_some() && is_referenced(rel)?;
     if is_concerned { check_referenced(rel) } else { Ok(()) }
@@ -224,7 +227,7 @@ pub fn is_referenced(rel: pg_sys::Oid) -> Result<bool, Report> {
                         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f')",
         &[rel.into()],
     )?;
-    Ok(found.unwrap_or_default())
+    found.required("the check for foreign keys")
 }
 
 fn keeps_copies_equal() -> Report {

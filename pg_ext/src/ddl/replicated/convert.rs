@@ -7,9 +7,8 @@ use cluster::identifier::quote_identifier;
 use cluster::jobs::Goal;
 use cluster::row_log::{RowLogId, TableLog};
 use cluster::sharding::SequenceDefinition;
-use pg::locks;
-use pg::relation::{self, check_owner, printed_name, qualified_name};
-use pg::{OrRaise, Report};
+use pg::relation::{check_owner, printed_name, qualified_name};
+use pg::{OrRaise, Report, locks};
 use pgrx::prelude::*;
 
 use super::create::{all_nodes_present, check_partitions, make_elsewhere};
@@ -47,12 +46,12 @@ pub fn replicate(rel: pg_sys::Oid) -> Result<(), Report> {
     replicate_under(rel, None)
 }
 
-/// The same, with changes carried by a log if one is given.
+/// Makes a table of this node a replicated one, whose changes are carried by `log` if one is given.
 pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> {
     check_owner(rel)?;
     identity::my_identity()?;
     lock_ddl()?;
-    // The rows, and what the table was here.
+    // The log can replay neither the copy of the rows nor the conversion of the local table.
     schema_change::note_other_work();
     if log.is_some() {
         row_log::before_reference(rel)?;
@@ -67,7 +66,7 @@ pub fn replicate_under(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Re
     tables.into_iter().try_for_each(|rel| replicate_one(rel, log))
 }
 
-/// A partition is what its parent is.
+/// Refuses a partition, which is replicated only together with its parent.
 fn refuse_partition(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some(root) = ancestors(rel).last() else { return Ok(()) };
     Err(Report::new(
@@ -79,8 +78,8 @@ fn refuse_partition(rel: pg_sys::Oid) -> Result<(), Report> {
 
 fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> {
     check_owner(rel)?;
-    // SAFETY: the lock waits, answering to cancel; what is opened is closed below
-    // or by the transaction's end.
+    // SAFETY: the relation is open and locked while it is used; what is opened is closed below or by the transaction's
+    // end.
     unsafe {
         let relation = pg_sys::table_open(rel, pg_sys::AccessExclusiveLock as i32);
         check_kind(relation)?;
@@ -103,7 +102,7 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
         share_used_sequences(rel)?;
         make_elsewhere(table)?;
         if (*relation).rd_createSubid == 0 {
-            switched::note_switch(&relation::qualified_name(rel))?;
+            switched::note_switch(&qualified_name(rel))?;
         }
         if !is_partitioned(rel) {
             let mut outgoing = Outgoing::to_others(table.table_id)?;
@@ -117,16 +116,15 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
     Ok(())
 }
 
-/// What the table's columns draw from is from now on drawn from on all nodes, and
-/// goes on where it stands here.
+/// Makes the sequences of a table's columns managed ones, which continue at their current positions.
 fn share_sequences(rel: pg_sys::Oid) -> Result<(), Report> {
     let known = registry()?;
     for sequence in owned_sequences(rel)? {
         if known.sequence(sequence).is_some() {
             continue;
         }
-        // SAFETY: a guarded call. nextval() takes a lock that waits for this one.
-        unsafe { pg_sys::LockRelationOid(sequence, pg_sys::ShareRowExclusiveLock as i32) };
+        // nextval() takes a lock that waits for this one.
+        locks::lock_relation(sequence, pg_sys::ShareRowExclusiveLock);
         let definition = future_definition_of_sequence(sequence)?;
         let SequenceDefinition { sequence_id, first, block_size, .. } = definition;
         register_sequence(sequence, sequence_id, first, block_size)?;
@@ -136,7 +134,7 @@ fn share_sequences(rel: pg_sys::Oid) -> Result<(), Report> {
 
 /// SAFETY: an open relation.
 unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is open, so its cache entry and `rd_rel` are valid.
     let (form, rel) = unsafe { (&*(*relation).rd_rel, (*relation).rd_id) };
     let refused = |why: &str| {
         Report::new(
@@ -153,7 +151,7 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
     {
         return Err(refused("It is not an ordinary permanent table."));
     }
-    // SAFETY: the caller's.
+    // SAFETY: `relation` is open, so its cache entry is valid.
     if unsafe { !(*relation).rd_rules.is_null() } {
         return Err(refused("It has a rule, which the other nodes would not have.")
             .hint("Replace the rule by a trigger."));
@@ -199,7 +197,7 @@ fn unreplicate(rel: pg_sys::Oid) -> Result<(), Report> {
     lock_ddl()?;
     // The transaction that held the lock may have changed the table.
     let table = owned_table()?;
-    // What the table becomes here.
+    // The log cannot replay the conversion to a local table.
     schema_change::note_other_work();
     match table.log {
         Some(log) => row_log::fence(table, log)?,

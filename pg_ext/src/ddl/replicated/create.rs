@@ -44,7 +44,7 @@ pub unsafe fn before_create(
     statement: *mut pg_sys::CreateStmt,
     log: Option<&str>,
 ) -> Result<Step, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `pstmt` is valid and `statement` is its CreateStmt, so the copy of `pstmt` has a CreateStmt, too.
     unsafe {
         let parent = parent_in(statement)?;
         if parent.is_some() || !(*statement).partspec.is_null() {
@@ -95,9 +95,9 @@ pub unsafe fn before_create(
 }
 
 impl CreatedReplicated {
-    /// Registers it and makes the same everywhere else. The DDL lock is held.
+    /// Registers the table and creates it on all other nodes. The caller holds the DDL lock.
     pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes the table visible; a syscache look-up by name.
+        // SAFETY: makes the table visible; a syscache lookup by name.
         let rel = unsafe {
             pg_sys::CommandCounterIncrement();
             pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
@@ -143,7 +143,7 @@ pub fn check_partitions(has_log: bool) -> Result<(), Report> {
     needs_upgrade("a replicated table with partitions")
 }
 
-/// Refuses what a node that is away could not do later: it needs the rows.
+/// Fails if a node is down or unreachable; for changes that need the rows, and so cannot be applied later.
 pub fn all_nodes_present(what: &str) -> Result<(), Report> {
     let missing = schema_change::missing_members()?;
     let Some(node) = missing.first() else { return Ok(()) };

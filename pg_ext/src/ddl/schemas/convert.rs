@@ -1,11 +1,8 @@
 //! Tables that are there already become a distributed schema's, all at the same time: then the
 //! foreign keys among them and the views over them come along.
-#![allow(unsafe_code)]
 
-use pg::Report;
-use pg::locks;
 use pg::relation::{check_owner, owner_of, printed_name, qualified_name};
-use pg::strings::text_of;
+use pg::{Report, locks, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::queries;
@@ -18,8 +15,8 @@ use crate::ddl::distribute::conversion::{Change, convert_together};
 use crate::schema_change;
 use crate::schema_change::dependencies::objects_everywhere;
 
-/// Makes all tables of this node that are in a distributed schema the schema's, and what else is in it
-/// that of every node. The right to change the schema is held.
+/// Converts all local tables in a distributed schema, and creates its other objects on every node. The caller holds the
+/// DDL lock.
 pub fn convert(schema: pg_sys::Oid) -> Result<(), Report> {
     let tables = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
@@ -39,21 +36,20 @@ pub fn convert(schema: pg_sys::Oid) -> Result<(), Report> {
     objects_everywhere(schema)
 }
 
-/// The same of some tables.
+/// Converts some local tables into tables of a distributed schema.
 pub fn convert_tables(schema: pg_sys::Oid, tables: &[pg_sys::Oid]) -> Result<(), Report> {
     if tables.is_empty() || find_home(schema)?.is_none() {
         return Ok(());
     }
     check_session()?;
-    // The rows, and what the tables were here.
+    // The log can replay neither the copy of the rows nor the end of the local tables.
     schema_change::note_other_work();
     for table in tables {
         check_owner(*table)?;
         locks::lock_relation(*table, pg_sys::ShareRowExclusiveLock);
     }
     dependents::hold_definitions(tables)?;
-    // SAFETY: a syscache look-up; the schema exists.
-    let name = unsafe { text_of(pg_sys::get_namespace_name(schema)) };
+    let name = syscache::schema_name(schema);
     let refused = format!("cannot distribute the tables of schema \"{name}\"");
     let views = views_over(tables, refused)?;
     let changes = tables.iter().map(|table| {

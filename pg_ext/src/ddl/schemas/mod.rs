@@ -1,12 +1,10 @@
 //! Distributed schemas: all tables of one are together on one node, and usable from every node.
 //!
-//! Its tables are sharded ones with one partition, in a colocation group that is the schema's own
-//! (`home.rs`). So whatever a statement does with them, one node does it, with the keys, constraints
-//! and actions that PostgreSQL has there (`crate::ddl::keyless`), and a move takes them all.
-//! `shardman.distributed_schema` says which schemas are distributed. New tables get their group by
-//! themselves (`new_tables.rs`), and what else is made in such a schema is made on every node
-//! (`reach.rs`). Tables that are there already become such ones together (`convert.rs`),
-//! and ordinary ones again (`undo.rs`).
+//! Its tables are sharded ones with one partition, in the schema's own colocation group. So one node runs whatever a
+//! statement does with them, with PostgreSQL's own keys, constraints and actions (`ddl::common::keyless`), and a move
+//! takes them all. `shardman.distributed_schema` lists these schemas (`ddl::common::distributed_schemas`). New tables
+//! join the group automatically (`ddl::create_table::in_distributed_schema`), and other objects are created on every
+//! node (`reach.rs`). Existing tables are converted together (`convert.rs`), and back again (`undo.rs`).
 
 mod convert;
 mod reach;

@@ -1,14 +1,12 @@
 //! Statements in and about distributed schemas.
 #![allow(unsafe_code)]
 
-use pg::session;
-use pg::syscache;
 use std::ffi::CString;
 
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::strings::text_of;
+use pg::{Report, session, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::convert::{convert, convert_tables};
@@ -23,7 +21,7 @@ use crate::schema_change::{self, lock_ddl};
 
 /// What a statement has made that is to be part of a distributed schema.
 pub enum Created {
-    /// A schema, which is to be one.
+    /// A new schema, which is to be distributed.
     Schema(String),
     /// A table that has come from another schema.
     Table(pg_sys::Oid),
@@ -44,16 +42,16 @@ pub unsafe fn reaches_every_node(
 ) -> Result<bool, Report> {
     let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
     let is_script = session::is_creating_extension();
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid node, which begins with its tag.
     if is_part || is_script || !is_ddl(unsafe { (*statement).type_ }) || !is_users_own()? {
         return Ok(false);
     }
     let schemas = all()?;
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is a valid utility statement.
     Ok(!schemas.is_empty() && unsafe { is_about_one_of(statement, &schemas) }?)
 }
 
-/// Others name no schema, or a table.
+/// Whether a kind of statement can concern an object in a schema, other than a table.
 fn is_ddl(tag: pg_sys::NodeTag) -> bool {
     use pg_sys::NodeTag::*;
     matches!(
@@ -96,7 +94,7 @@ fn is_users_own() -> Result<bool, Report> {
 pub unsafe fn after(statement: *mut pg_sys::Node, step: Step) -> Result<Step, Report> {
     use pg_sys::NodeTag::*;
     use pg_sys::ObjectType::{OBJECT_SCHEMA, OBJECT_TABLE};
-    // SAFETY: the caller's; the tags name the structs.
+    // SAFETY: `statement` is a valid utility statement, and each cast follows its tag.
     let created = unsafe {
         match (*statement).type_ {
             T_CreateSchemaStmt if is_by_default() => {
@@ -151,12 +149,12 @@ pub unsafe fn after(statement: *mut pg_sys::Node, step: Step) -> Result<Step, Re
     Ok(Step::Run { statement, finish })
 }
 
-/// The name of a schema that there is not yet.
+/// The name of the schema that a statement creates; `None` if it exists already.
 ///
 /// SAFETY: a valid CreateSchemaStmt.
 unsafe fn new_schema(statement: *mut pg_sys::CreateSchemaStmt) -> Option<String> {
-    // SAFETY: the caller's; without a name it is the owner's; an unknown role raises what CREATE
-    // SCHEMA would.
+    // SAFETY: `statement` is valid, and names an owner if it names no schema. An unknown role raises the error that
+    // CREATE SCHEMA would.
     unsafe {
         let mut name = text_of((*statement).schemaname);
         if name.is_empty() {
@@ -175,7 +173,7 @@ unsafe fn new_schema(statement: *mut pg_sys::CreateSchemaStmt) -> Option<String>
 unsafe fn table_that_comes(
     statement: *mut pg_sys::AlterObjectSchemaStmt,
 ) -> Result<Option<pg_sys::Oid>, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: `statement` is valid, so it has a RangeVar and the name of the new schema.
     let (rel, schema) = unsafe {
         let Some(rel) = relation_of((*statement).relation) else { return Ok(None) };
         (rel, pg_sys::get_namespace_oid((*statement).newschema, true))
@@ -186,12 +184,12 @@ unsafe fn table_that_comes(
 }
 
 impl Created {
-    /// Makes it a part.
+    /// Brings the distributed schemas up to date after the statement has run.
     pub fn finish(&self) -> Result<(), Report> {
         match self {
             Created::Schema(name) => {
                 let c_name = CString::new(name.as_str()).unwrap_or_default();
-                // SAFETY: makes visible what the statement did; a syscache look-up.
+                // SAFETY: makes visible what the statement did; a syscache lookup.
                 let schema = unsafe {
                     pg_sys::CommandCounterIncrement();
                     pg_sys::get_namespace_oid(c_name.as_ptr(), false)
@@ -200,12 +198,8 @@ impl Created {
                 convert(schema)
             }
             Created::Table(rel) => {
-                // SAFETY: makes visible what the statement did; a syscache look-up.
-                let schema = unsafe {
-                    pg_sys::CommandCounterIncrement();
-                    pg_sys::get_rel_namespace(*rel)
-                };
-                convert_tables(schema, &[*rel])
+                transaction::next_command();
+                convert_tables(syscache::schema_of(*rel), &[*rel])
             }
             Created::Name(old, new) => note_new_name(old, new),
             Created::Nothing => note_dropped(),

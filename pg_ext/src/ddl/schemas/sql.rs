@@ -69,7 +69,7 @@ fn distribute(schema: pg_sys::Oid, node: Option<i32>) -> Result<(), Report> {
     convert(schema)
 }
 
-/// Its name, if the current user owns it.
+/// A schema's name; an error unless the current user owns it.
 fn owned_schema(schema: pg_sys::Oid) -> Result<String, Report> {
     let owner = queries::look_up::<pg_sys::Oid>(
         "SELECT nspowner FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1",
@@ -81,7 +81,7 @@ fn owned_schema(schema: pg_sys::Oid) -> Result<String, Report> {
             format!("schema with OID {} does not exist", schema.to_u32()),
         ));
     };
-    // SAFETY: catalogue look-ups; the schema exists.
+    // SAFETY: catalogue lookups; the schema exists.
     let (may, name) = unsafe {
         let may = pg_sys::has_privs_of_role(pg_sys::GetUserId(), owner);
         (may, text_of(pg_sys::get_namespace_name(schema)))
@@ -104,7 +104,7 @@ fn move_schema(schema: Option<pg_sys::Oid>, node: Option<i32>) -> Option<i64> {
     move_to(schema, node).or_raise()
 }
 
-/// The job's id; `None` if there was no table to move.
+/// Moves a distributed schema to a node. Returns the job's id, or `None` if there was no table to move.
 fn move_to(schema: pg_sys::Oid, node: i32) -> Result<Option<i64>, Report> {
     let name = owned_schema(schema)?;
     let destination = active(&*registry()?, node)?.id;

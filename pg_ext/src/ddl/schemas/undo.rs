@@ -1,12 +1,10 @@
 //! From a distributed schema back to tables of one node.
-#![allow(unsafe_code)]
 
 use cluster::ddl::{NodeCommand, TableLock};
 use cluster::sharding::TableDefinition;
-use pg::Report;
-use pg::guc::set_setting;
+use pg::guc::with_settings;
 use pg::relation::{check_owner, owner_of, printed_name};
-use pg::syscache;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::convert::views_over;
@@ -32,7 +30,7 @@ struct Table {
     definition: TableDefinition,
     /// Statements that set its sequences to where they go on.
     positions: Vec<String>,
-    /// What the sharded one is called meanwhile.
+    /// The temporary name of the sharded table.
     old: String,
 }
 
@@ -51,7 +49,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("cannot make the tables of schema \"{name}\" those of one node"),
             )
-            .detail(format!("Table {}, too, is kept together with them.", printed_name(*rel)))
+            .detail(format!("Table {}, too, is colocated with them.", printed_name(*rel)))
             .hint("Bring it into the schema by ALTER TABLE … SET SCHEMA, or drop it."));
         }
         check_owner(*rel)?;
@@ -112,30 +110,27 @@ impl Table {
         Ok(Table { owner, definition, positions, old })
     }
 
-    /// With its rows.
+    /// Creates the ordinary table, with its rows.
     fn make(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         let _own_work = OwnWork::begin();
         self.definition.parent_statements().iter().try_for_each(|sql| Spi::run(sql))?;
         let columns = self.definition.stored_columns();
         let name = self.definition.qualified_name();
-        // SAFETY: a nest level that is left below; an abort leaves it too.
-        let level = unsafe { pg_sys::NewGUCNestLevel() };
         // Other nodes know the old table by its old name: they are asked for the partition.
-        set_setting("shardman.enable_node_statements", "off")?;
-        set_setting("shardman.enable_router", "off")?;
+        let settings =
+            [("shardman.enable_node_statements", "off"), ("shardman.enable_router", "off")];
         if !columns.is_empty() {
-            Spi::run(&format!(
+            let copy = format!(
                 "INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {}",
                 self.old
-            ))?;
+            );
+            with_settings(&settings, || Ok(Spi::run(&copy)?))?;
         }
-        // SAFETY: the level of above.
-        unsafe { pg_sys::AtEOXact_GUC(true, level) };
         self.positions.iter().try_for_each(|sql| Ok(Spi::run(sql)?))
     }
 
-    /// Triggers, policies, rights and comments.
+    /// Adds the table's triggers, policies, privileges and comments.
     fn attach(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         attach(&self.definition)

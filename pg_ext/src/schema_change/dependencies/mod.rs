@@ -1,9 +1,8 @@
-//! What managed tables need and is not managed itself comes along: schemas, types, functions,
-//! collations, extensions and the like that other nodes lack are made there first, as the roles
-//! that own them.
+//! Sends the unmanaged objects that managed tables depend on. Schemas, types, functions, collations, extensions and the
+//! like that other nodes lack are created there first, as the roles that own them.
 //!
-//! What that is PostgreSQL's own dependencies tell; the definitions are read back from the
-//! catalogues. A node that joins gets it before its tables, and afterwards what else all nodes have.
+//! PostgreSQL's own dependencies say which they are, and their definitions are read back from the catalogues. A node
+//! that joins gets them before its tables, and afterwards what else all nodes have.
 #![allow(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +10,7 @@ use std::ffi::CString;
 
 use cluster::ddl::{NeededObject, NodeCommand, ObjectAddress, in_order_of_need};
 use pg::guc::set_setting;
+use pg::rows::Required;
 use pg::strings::text_of;
 use pg::{Report, warn};
 use pgrx::prelude::*;
@@ -28,7 +28,7 @@ use crate::catalog::{ActingAs, check_printable_views, relation};
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 pub type Need = (u32, u32, u32, u32, Option<char>);
 
-/// An object's catalogue, OID, description and owner, and the statements that give it its rights.
+/// An object's catalogue, OID, description and owner, and the statements that give it its privileges.
 type Described = (u32, u32, NeededObject, Option<String>, Vec<String>);
 
 const VIEW: Option<char> = Some('v');
@@ -46,7 +46,7 @@ pub fn needed_for(command: &NodeCommand) -> Result<Vec<NeededObject>, Report> {
             relation::find_relation(&sequence.schema, &sequence.name)?
         }
         NodeCommand::CreateIndex { schema, table, .. } => relation::find_relation(schema, table)?,
-        // Those that need something new say so themselves.
+        // The senders of other commands send new dependencies themselves.
         _ => return Ok(Vec::new()),
     };
     needed_by_relation(rel)
@@ -59,12 +59,12 @@ fn needed_by_relation(rel: pg_sys::Oid) -> Result<Vec<NeededObject>, Report> {
 /// The OID of `pg_default_acl`, which the bindings lack.
 pub const DEFAULT_PRIVILEGES: u32 = 826;
 
-/// Makes what a table needs now on the other nodes. The right to change the schema is held.
+/// Creates a table's current dependencies on the other nodes. The caller holds the DDL lock.
 pub fn bring_along(table: pg_sys::Oid) -> Result<(), Report> {
     bring_objects(&BTreeSet::from([relation_address(table)]))
 }
 
-/// The same for any objects, and for those themselves unless they are tables.
+/// Creates the dependencies of objects on the other nodes, and the objects themselves unless they are tables.
 pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
     if wanted.is_empty() {
         return Ok(());
@@ -73,12 +73,12 @@ pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
     provide_elsewhere(objects)
 }
 
-/// The same for what an object needs that a statement has changed here and is about to change there.
+/// Creates on the other nodes the dependencies of an object that has changed here and is about to change there.
 pub fn bring_needs_of(changed: ObjectAddress) -> Result<(), Report> {
     provide_elsewhere(with_names_of_the_system(|| needed_besides(&[changed], Some(changed)))?)
 }
 
-/// Has the other nodes make those that they lack.
+/// Has the other nodes create those of `objects` that they lack.
 pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
     if objects.is_empty() {
         return Ok(());
@@ -86,17 +86,17 @@ pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
     send::send_to_all(&NodeCommand::Provide { objects, is_decided: false })
 }
 
-/// Makes a schema on the nodes that lack it, and gives it the same rights on all. The right to change the schema is held.
+/// Creates a schema on the nodes that lack it, with the same privileges on all. The caller holds the DDL lock.
 pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
     let address = (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
-    keep_as_it_is(address);
+    lock_definition(address);
     let objects = with_names_of_the_system(|| {
-        Ok([describe(&BTreeSet::from([address]), &[])?, alike(&[address])?].concat())
+        Ok([describe(&BTreeSet::from([address]), &[])?, aligning_steps(&[address])?].concat())
     })?;
     provide_elsewhere(objects)
 }
 
-/// The same of what is in it besides tables and sequences, with what that needs.
+/// Creates a schema's objects other than tables and sequences, with their dependencies, on the nodes that lack them.
 pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
     let objects = with_names_of_the_system(|| {
         let own: Vec<ObjectAddress> =
@@ -109,23 +109,22 @@ pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
         let needs = read_needs(&own)?;
         let mut made = with_definitions(&needs);
         made.extend(&own);
-        made.iter().copied().for_each(keep_as_it_is);
-        // Default privileges come last: what is made before has its own rights.
+        made.iter().copied().for_each(lock_definition);
+        // Default privileges come last: what is made before has its own privileges.
         let defaults = describe(&defaults.into_iter().collect(), &[])?;
-        Ok([describe(&made, &needs)?, alike(&own)?, defaults].concat())
+        Ok([describe(&made, &needs)?, aligning_steps(&own)?, defaults].concat())
     })?;
     provide_elsewhere(objects)
 }
 
-/// Has every node run statements on our catalogues, as part of the change of the schema that is going
-/// on.
+/// Has every node run statements on the extension's catalogues, as part of the current schema change.
 pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report> {
     let objects = vec![always(name, statements)];
     provide(&objects, false)?;
     provide_elsewhere(objects)
 }
 
-/// What is done whatever is there, as the server's own owner.
+/// A step whose statements run unconditionally, as the owner of the catalogues.
 pub fn always(name: &str, definition: Vec<String>) -> NeededObject {
     let (name, attachments) = (name.to_owned(), Vec::new());
     NeededObject {
@@ -156,12 +155,13 @@ fn needed_besides(
     refuse_temporary(&needs)?;
     let mut needed = with_definitions(&needs);
     needed.retain(|object| Some(*object) != left_out);
-    needed.iter().copied().for_each(keep_as_it_is);
-    // Default privileges come last: what is made before has its own rights.
+    needed.iter().copied().for_each(lock_definition);
+    // Default privileges come last: what is made before has its own privileges.
     Ok([describe(&needed, &needs)?, describe(&default_privileges_in(&needed)?, &[])?].concat())
 }
 
-/// The default privileges of the schemas among `objects`. Those that were set while a schema was on one node have stayed there.
+/// The default privileges of the schemas among `objects`. Those that were set while a schema was on one node have
+/// stayed there.
 fn default_privileges_in(
     objects: &BTreeSet<ObjectAddress>,
 ) -> Result<BTreeSet<ObjectAddress>, Report> {
@@ -184,6 +184,7 @@ pub fn with_definitions(needs: &[Need]) -> BTreeSet<ObjectAddress> {
     made.map(|need| (need.2, need.3)).collect()
 }
 
+/// The dependencies that can be reached from `objects`.
 pub fn read_needs(objects: &[ObjectAddress]) -> Result<Vec<Need>, Report> {
     query_json_array(include_str!("reached.sql"), &addresses(objects))
 }
@@ -193,14 +194,14 @@ fn refuse_temporary(needs: &[Need]) -> Result<(), Report> {
     let Some(need) = needs.iter().find(|need| need.4 == TEMPORARY) else { return Ok(()) };
     let address =
         pg_sys::ObjectAddress { classId: need.2.into(), objectId: need.3.into(), objectSubId: 0 };
-    // SAFETY: a guarded look-up of an object that pg_depend has just named.
+    // SAFETY: a guarded lookup of an object that pg_depend has just named.
     let object = unsafe { text_of(pg_sys::getObjectDescription(&address, false)) };
     Err(Report::not_supported("a sharded or replicated table cannot depend on a temporary object")
         .detail(format!("Other nodes do not have {object}."))
         .hint("If a permanent object of the same name is meant, write the name with its schema."))
 }
 
-/// How to make objects, in order.
+/// The definitions of `objects`, in an order in which they can be created.
 pub fn describe(
     objects: &BTreeSet<ObjectAddress>,
     needs: &[Need],
@@ -225,7 +226,7 @@ pub fn describe(
     Ok(ordered)
 }
 
-/// With the grantors among the rights.
+/// Reads the descriptions of objects. Their privileges include the statements that set grantors.
 pub fn read_described(objects: &[ObjectAddress]) -> Result<Vec<Described>, Report> {
     let mut described: Vec<Described> =
         query_json_array(include_str!("described.sql"), &addresses(objects))?;
@@ -239,9 +240,9 @@ pub fn read_described(objects: &[ObjectAddress]) -> Result<Vec<Described>, Repor
     Ok(described)
 }
 
-/// What makes these objects the same as here on a node that has had them before: functions, also
-/// those of triggers, and views must be equal, and rights are set as they are here.
-fn alike(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+/// What makes these objects the same as here on a node that has had them before: functions, also those of triggers, and
+/// views must be equal, and privileges are set as they are here.
+fn aligning_steps(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     let mut steps = Vec::new();
     for (catalog, _, mut object, owner, rights) in read_described(objects)? {
         let name = format!("rights on {}", object.name);
@@ -255,45 +256,45 @@ fn alike(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     Ok(steps)
 }
 
-/// Without foreign keys, through which tables may need each other.
+/// Each object with one that it depends on. Foreign keys are left out, since they can form cycles.
 pub fn pairs(needs: &[Need]) -> Vec<(ObjectAddress, ObjectAddress)> {
     let needs = needs.iter().filter(|need| need.4 != FOREIGN_KEY);
     needs.map(|need| ((need.0, need.1), (need.2, need.3))).collect()
 }
 
-/// Until this transaction ends nobody changes the object on this node alone. Waits for a
-/// transaction that does.
-fn keep_as_it_is((catalog, id): ObjectAddress) {
+/// Locks an object and its privileges against local changes until this transaction ends. Waits for a transaction that
+/// is making one.
+fn lock_definition((catalog, id): ObjectAddress) {
     let lock = pg_sys::AccessShareLock as i32;
     let (class, shared, part) = rights_tag((catalog, id));
-    // SAFETY: guarded; the locks go with the transaction, and into its prepared part.
+    // SAFETY: the locks go with the transaction, and into its prepared part.
     unsafe {
         pg_sys::LockDatabaseObject(catalog.into(), id.into(), 0, lock);
         pg_sys::LockDatabaseObject(class, shared, part, pg_sys::ShareLock as i32);
     }
 }
 
-/// The tag of the lock on an object's rights, which PostgreSQL itself never takes. Objects share
-/// tags, so that a GRANT on thousands of them does not fill the lock table.
+/// The tag of the lock on an object's privileges, which PostgreSQL itself never takes. Objects share tags, so that a
+/// GRANT on thousands of them does not fill the lock table.
 pub fn rights_tag((catalog, id): ObjectAddress) -> (pg_sys::Oid, pg_sys::Oid, u16) {
     (catalog.into(), (id % 512).into(), 1)
 }
 
-/// Makes those that this node lacks. One of its own that is different is in the way, unless the log
-/// has decided: then it gets another name.
+/// Creates the objects that this node lacks. A different local object of the same name is an error, unless the log has
+/// decided the change: then the local one is renamed.
 pub fn provide(objects: &[NeededObject], is_decided: bool) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     with_names_of_the_system(|| {
         // A body may name what comes later.
         set_setting("check_function_bodies", "off")?;
-        objects.iter().try_for_each(|object| make(object, is_decided))
+        objects.iter().try_for_each(|object| create_if_missing(object, is_decided))
     })
 }
 
-fn make(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
+fn create_if_missing(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
     let mut found = find(object)?;
     if let (Some(catalog), Some(id)) = (object.catalog, found) {
-        keep_as_it_is((catalog, id.to_u32()));
+        lock_definition((catalog, id.to_u32()));
         // The transaction that was waited for may have dropped it.
         found = find(object)?;
     }
@@ -303,12 +304,12 @@ fn make(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
         let of_trigger = is_function.then_some(pg_sys::ProcedureRelationId.to_u32());
         let Some(catalog) = object.catalog.or(of_trigger) else { return Ok(()) };
         match compare(object, catalog, found) {
-            Err(_) if is_decided => make_room(object, catalog, found)?,
+            Err(_) if is_decided => rename_conflicting(object, catalog, found)?,
             same => return same,
         }
     }
     let _acting = match &object.owner {
-        // SAFETY: a catalogue look-up, which raises if there is no such role.
+        // SAFETY: a catalogue lookup, which raises if there is no such role.
         Some(owner) => ActingAs::user(unsafe {
             pg_sys::get_role_oid(CString::new(&**owner).unwrap_or_default().as_ptr(), false)
         }),
@@ -325,8 +326,8 @@ fn find(object: &NeededObject) -> Result<Option<pg_sys::Oid>, Report> {
     Ok(Spi::get_one::<pg_sys::Oid>(&format!("SELECT {id}"))?)
 }
 
-/// Refuses an object under the name that would give other results here. Rights and functions of
-/// triggers may be a node's own, but they may also be left from an earlier copy, so they get a warning.
+/// Refuses an object under the name that would give other results here. Privileges and functions of triggers may be a
+/// node's own, but they may also be left from an earlier copy, so they get a warning.
 fn compare(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
     let Some((_, _, own, _, rights)) = read_described(&[(catalog, id.to_u32())])?.pop() else {
         return Ok(());
@@ -357,8 +358,8 @@ fn compare(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), R
     .hint("Make it the same, or drop it where no table uses it."))
 }
 
-/// Gives an object of this node alone another name. What uses it goes on to do so.
-fn make_room(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
+/// Renames a conflicting object on this node alone. Its dependents continue to use it.
+fn rename_conflicting(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let new_name = "pg_catalog.left(i.object_names[pg_catalog.array_upper(i.object_names, 1)], 40) || '_' || $2";
     let statement = Spi::get_one_with_args::<String>(
@@ -370,7 +371,7 @@ fn make_room(object: &NeededObject, catalog: u32, id: pg_sys::Oid) -> Result<(),
         ),
         &[pg_sys::Oid::from(catalog).into(), id.into()],
     )?
-    .unwrap_or_default();
+    .required("the statement that renames an object")?;
     warning!(
         "shardman: {} is another one on this node than on those that have changed the schema meanwhile, and gets another name: {statement}",
         object.name
