@@ -16,8 +16,9 @@ use super::order::{moves_of, older_job};
 use crate::catalog::{queries, registry};
 use crate::node::identity::my_identity;
 
-/// Between two looks. What both find is not a job that is just about to start or to end.
-pub const LOOKS_APART: Duration = Duration::from_secs(1);
+/// Interval of a client's checks whether its job waits for it. Two must agree, since a job may be about to start or
+/// end.
+pub const JOB_DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The types of this transaction's own locks for which others wait: `virtualxid` for concurrent index
 /// builds, `transactionid` for the creation of a slot. A process that waits for a row instead has a
@@ -45,13 +46,13 @@ pub struct Holdings {
     locked: Vec<(pg_sys::Oid, TableId)>,
     /// The nodes on which it may hold locks on them: this one, and those on which it is open.
     open_on: Vec<NodeId>,
-    last_look: Instant,
-    /// The job that was held up then.
+    last_check: Instant,
+    /// The job that was blocked at the last check.
     suspect: Option<JobId>,
 }
 
 impl Holdings {
-    /// They do not change while the transaction waits.
+    /// Collects the current transaction's locks and writes, which do not change while it waits.
     pub fn find() -> Result<Self, Report> {
         let mut written_on = session::node_writers();
         let changes_tables = changes_tables()?;
@@ -73,7 +74,7 @@ impl Holdings {
             written_on,
             locked,
             open_on: [vec![me], session::nodes_in_transaction()].concat(),
-            last_look: Instant::now(),
+            last_check: Instant::now(),
             suspect: None,
         })
     }
@@ -81,11 +82,11 @@ impl Holdings {
     /// An error if `awaited` cannot end before the current transaction does.
     pub fn check(&mut self, awaited: &Job, jobs: &Jobs) -> Result<(), Report> {
         let has_nothing = self.written_on.is_empty() && self.locked.is_empty();
-        if has_nothing || self.last_look.elapsed() < LOOKS_APART {
+        if has_nothing || self.last_check.elapsed() < JOB_DEADLOCK_CHECK_INTERVAL {
             return Ok(());
         }
-        let found = self.held_up(&needed_by(awaited, jobs)?)?;
-        self.last_look = Instant::now();
+        let found = self.first_blocked(&needed_by(awaited, jobs)?)?;
+        self.last_check = Instant::now();
         let before = std::mem::replace(&mut self.suspect, found.as_ref().map(|(job, _)| *job));
         let Some((_, why)) = found.filter(|(job, _)| Some(*job) == before) else { return Ok(()) };
         let id = awaited.id;
@@ -100,7 +101,7 @@ impl Holdings {
     }
 
     /// The first of these jobs that waits for the current transaction, and why.
-    fn held_up(&self, needed: &[&Job]) -> Result<Option<(JobId, String)>, Report> {
+    fn first_blocked(&self, needed: &[&Job]) -> Result<Option<(JobId, String)>, Report> {
         let me = my_identity()?.node_id;
         for job in needed {
             if let Some(rel) = self.lock_against(job)? {
@@ -112,7 +113,7 @@ impl Holdings {
         for node in &self.written_on {
             let awaited = awaited_on(*node, me)?;
             let waits = |job: &&&Job| match job.kind {
-                // Those that wait for this transaction may have all places of the node.
+                // Jobs that wait for this transaction may occupy all job workers of the node.
                 _ if job.status == JobStatus::Waiting => !awaited.is_empty(),
                 JobKind::MovePartition { source, .. } | JobKind::CreateReplica { source, .. } => {
                     source == *node && awaited.contains("transactionid")
@@ -129,7 +130,7 @@ impl Holdings {
         Ok(None)
     }
 
-    /// A table that this transaction has locked and that the switch of a move has yet to lock.
+    /// A table that this transaction has locked and that the cutover of a move has yet to lock.
     fn lock_against(&self, job: &Job) -> Result<Option<pg_sys::Oid>, Report> {
         let JobKind::MovePartition { group, partition, source, destination, .. } = job.kind else {
             return Ok(None);
@@ -142,7 +143,7 @@ impl Holdings {
     }
 }
 
-/// Temporary tables do not count: nobody else can index them.
+/// Whether this transaction has locked a table for writing. Temporary tables do not count: nobody else can index them.
 fn changes_tables() -> Result<bool, Report> {
     let found = queries::look_up::<bool>(
         "SELECT true FROM pg_catalog.pg_locks AS l JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) l.relation

@@ -11,12 +11,11 @@ use pgrx::prelude::*;
 use crate::catalog::{ActingAs, registry};
 use crate::node::identity::my_identity;
 
-/// So long it waits for a lock, on any node, before it gives up: everyone who
-/// comes later would wait behind it.
+/// Limits the lock waits of a cutover, because all later requests for the lock queue behind it.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
 
-/// Runs managed DDL as the job's owner, in the present transaction. 55P03 if a
-/// lock is not to be had soon, or a partition is on the move: to be tried again.
+/// Runs managed DDL as the job's owner, in the current transaction. Fails with the transient 55P03 if a lock is not
+/// granted in time, or a partition is being moved.
 pub fn run_as(owner: &str, sql: &str) -> Result<(), Report> {
     let _acting = ActingAs::user(role_of(owner)?);
     give_up_locks_soon()?;
@@ -32,7 +31,7 @@ pub fn run_as(owner: &str, sql: &str) -> Result<(), Report> {
 /// The role that a job belongs to.
 pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
     let name = CString::new(owner).unwrap_or_default();
-    // SAFETY: a syscache look-up by a NUL-terminated name.
+    // SAFETY: `name` is a C string that outlives the call.
     let role = unsafe { pg_sys::get_role_oid(name.as_ptr(), true) };
     if role == pg_sys::InvalidOid {
         let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
@@ -41,7 +40,7 @@ pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
     Ok(role)
 }
 
-/// Has the present transaction wait for locks for a moment only, on all nodes.
+/// Sets a short `lock_timeout` for the current transaction on all active nodes.
 pub fn give_up_locks_soon() -> Result<(), Report> {
     let me = my_identity()?.node_id;
     let registry = registry()?;

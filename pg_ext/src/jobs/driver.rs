@@ -17,13 +17,14 @@ use super::order::{older_job, waits_for};
 use super::{errors, log};
 use crate::node::log_client::ask_log;
 
-/// For one look at the log.
-const LOOK: Duration = Duration::from_secs(30);
-/// Between two attempts at a step that an error has stopped which passes.
-const PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+/// How long a job's worker or client waits in one request for new entries of the metadata log.
+pub const JOB_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before a job's step or task is retried after a transient error. It doubles with each failure.
+pub const JOB_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest delay before a job's step or task is retried.
+pub const JOB_MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A job under this worker's attempt.
+/// A job that this worker drives, with the metadata that it has read last.
 pub struct Driving {
     job: Job,
     metadata: Metadata,
@@ -34,9 +35,9 @@ pub struct Driving {
 pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
     let Some(mut driving) = Driving::take(id, attempt)? else { return Ok(()) };
     let kind = kind_of(&driving.job.kind);
-    let mut pause = PAUSE;
+    let mut pause = JOB_RETRY_INTERVAL;
     loop {
-        if !driving.look(LogIndex(0), Duration::ZERO)? {
+        if !driving.refresh(LogIndex(0), Duration::ZERO)? {
             return Ok(());
         }
         let is_ending = driving.job.ending.is_some();
@@ -46,7 +47,7 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
         });
         match done {
             Ok(Next::Again) => {
-                pause = PAUSE;
+                pause = JOB_RETRY_INTERVAL;
                 continue;
             }
             Ok(Next::Finished(left_out)) => {
@@ -57,26 +58,26 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
             }
             Err(report) => {
                 let message = errors::line(&report);
-                // Somebody else has the job: nothing is left to say.
-                if !driving.look(LogIndex(0), Duration::ZERO)? {
+                // Another driver has taken the job over.
+                if !driving.refresh(LogIndex(0), Duration::ZERO)? {
                     return Ok(());
                 }
                 log!("shardman: job {id}: {message}");
                 if is_ending || errors::is_transient(&report) {
-                    // Why it failed stays to be seen.
+                    // During cleanup the message keeps the reason of the failure.
                     if !is_ending {
                         let state = driving.job.state.clone();
-                        driving.keep(state, message)?;
+                        driving.save_with_message(state, message)?;
                     }
                     wait::pause(pause);
-                    pause = (pause * 2).min(LONGEST_PAUSE);
+                    pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
                 } else {
                     driving.propose(|job| JobCommand::Fail {
                         job: job.id,
                         attempt,
                         message: message.clone(),
                     })?;
-                    pause = PAUSE;
+                    pause = JOB_RETRY_INTERVAL;
                 }
             }
         }
@@ -84,11 +85,11 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
 }
 
 impl Driving {
-    /// Waits for the claim to be seen here. `None` if it was lost again.
+    /// Waits until this node has applied the claim of `attempt`. `None` if the job is gone or was claimed again.
     fn take(id: JobId, attempt: u64) -> Result<Option<Self>, Report> {
         let mut index = LogIndex(0);
         loop {
-            let (at, metadata) = ask_log(index, LOOK)?;
+            let (at, metadata) = ask_log(index, JOB_LOG_WAIT_TIMEOUT)?;
             index = at;
             match metadata.jobs().get(id) {
                 None => return Ok(None),
@@ -102,8 +103,8 @@ impl Driving {
         }
     }
 
-    /// Looks at the log again. False if the job is somebody else's now.
-    fn look(&mut self, beyond: LogIndex, timeout: Duration) -> Result<bool, Report> {
+    /// Reads the metadata again. Returns false if the job has ended or has another driver.
+    fn refresh(&mut self, beyond: LogIndex, timeout: Duration) -> Result<bool, Report> {
         let (index, metadata) = ask_log(beyond, timeout)?;
         (self.index, self.metadata) = (index, metadata);
         let Some(job) = self.metadata.jobs().get(self.job.id) else { return Ok(false) };
@@ -112,20 +113,20 @@ impl Driving {
         Ok(is_ours)
     }
 
-    /// Waits until the log has news, or for this time. An error if the job is somebody else's by then.
-    pub fn wait_for_news(&mut self, timeout: Duration) -> Result<(), Report> {
-        match self.look(self.index, timeout)? {
+    /// Waits for a new entry of the log, at most for `timeout`. Fails if the job has another driver by then.
+    pub fn wait_for_log(&mut self, timeout: Duration) -> Result<(), Report> {
+        match self.refresh(self.index, timeout)? {
             true => Ok(()),
             false => Err(log::refused(jobs::JobRefusal::Outdated { id: self.job.id })),
         }
     }
 
-    /// The job as it was when last looked at.
+    /// The job as of the last read of the metadata.
     pub fn job(&self) -> &Job {
         &self.job
     }
 
-    /// Everything the log had decided then.
+    /// The metadata as it was last read.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
@@ -136,34 +137,34 @@ impl Driving {
         nodes.map(|node| node.id).collect()
     }
 
-    /// Whether it failed or was canceled, and is cleaned up.
+    /// Why the job is being cleaned up, if it has failed or was canceled.
     pub fn ending(&self) -> Option<Ending> {
         self.job.ending
     }
 
-    /// Waits until no older job works at what this one is about to change. Mostly the
-    /// launcher has waited already; it may have looked before it knew a new table.
+    /// Waits until no older job works on the same tables. Usually the launcher has waited already, but it may have
+    /// checked before it knew of a new table.
     pub fn wait_for_older_jobs(&mut self) -> Result<(), Report> {
         loop {
             let jobs = self.metadata.jobs();
             let Some(older) = transaction::in_transaction(|| older_job(&self.job, jobs))? else {
-                return self.tell("");
+                return self.set_message("");
             };
-            let word = waits_for(older, jobs);
-            self.tell(&word)?;
-            self.wait_for_news(LOOK)?;
+            let message = waits_for(older, jobs);
+            self.set_message(&message)?;
+            self.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
         }
     }
 
-    /// Shows people what the job waits for; an empty word if for nothing.
-    pub fn tell(&mut self, word: &str) -> Result<(), Report> {
-        if self.job.message == word {
+    /// Sets the message that shows users what the job waits for. An empty one clears it.
+    pub fn set_message(&mut self, message: &str) -> Result<(), Report> {
+        if self.job.message == message {
             return Ok(());
         }
-        self.keep(self.job.state.clone(), word.to_owned())
+        self.save_with_message(self.job.state.clone(), message.to_owned())
     }
 
-    /// Where the job is, as it was saved; the default at first.
+    /// The job's saved state, or the default if none has been saved.
     pub fn state<S: DeserializeOwned + Default>(&self) -> Result<S, Report> {
         if self.job.state.is_empty() {
             return Ok(S::default());
@@ -175,14 +176,13 @@ impl Driving {
         })
     }
 
-    /// Keeps where the job is. An error if it is somebody else's by now: then
-    /// nothing more may be done for it.
+    /// Saves the job's state. Fails if the job has another driver by now; this one must then stop.
     pub fn save(&mut self, state: &impl Serialize) -> Result<(), Report> {
         let state = to_json(state)?;
-        self.keep(state, String::new())
+        self.save_with_message(state, String::new())
     }
 
-    fn keep(&mut self, state: String, message: String) -> Result<(), Report> {
+    fn save_with_message(&mut self, state: String, message: String) -> Result<(), Report> {
         self.propose(|job| {
             let (state, message) = (state.clone(), message.clone());
             JobCommand::Save { job: job.id, attempt: job.attempt, state, message }
@@ -211,7 +211,7 @@ impl Driving {
             if is_over {
                 break;
             }
-            self.wait_for_news(LOOK)?;
+            self.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
         }
         let failed = self.job.tasks.iter().find(|(_, task)| task.status == TaskStatus::Failed);
         match failed {
@@ -225,13 +225,13 @@ impl Driving {
         }
     }
 
-    /// The same on all active nodes.
+    /// Runs a task on all active nodes and waits for them.
     pub fn run_everywhere(&mut self, what: &str) -> Result<(), Report> {
         let nodes = self.active_nodes();
         self.run_tasks(nodes.into_iter().map(|node| (node, what.to_owned())).collect())
     }
 
-    /// The same also on nodes that are down, when they are back: they would not catch up on it by themselves.
+    /// Runs a task on all nodes with the schema. Waits for those that are down, which would not catch up by themselves.
     pub fn run_on_members(&mut self, what: &str) -> Result<(), Report> {
         let members = self.metadata.nodes().filter(|node| node.state.holds_schema());
         self.run_tasks(members.map(|node| (node.id, what.to_owned())).collect())
@@ -248,7 +248,7 @@ impl Driving {
         let proposed = log::propose(command(&self.job))?;
         let answer = proposed.answer.map_err(log::refused)?;
         while self.index < proposed.index {
-            self.look(self.index, LOOK)?;
+            self.refresh(self.index, JOB_LOG_WAIT_TIMEOUT)?;
         }
         if let Some(JobAnswer::Assigned { round }) = answer
             && round != self.job.round

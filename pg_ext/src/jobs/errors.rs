@@ -3,10 +3,10 @@
 use pg::Report;
 use pgrx::prelude::*;
 
-/// Before the five characters of an SQLSTATE, at the end of a message.
+/// Precedes the SQLSTATE at the end of a message.
 const CODE: &str = " (SQLSTATE ";
 
-/// One line for the log.
+/// Formats an error as the one line that the metadata log keeps.
 pub fn line(report: &Report) -> String {
     let detail = report.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     let code = pg::SqlState::from_packed(report.code as i32);
@@ -14,7 +14,7 @@ pub fn line(report: &Report) -> String {
     format!("{}{detail}{CODE}{code})", report.message)
 }
 
-/// The inverse, as far as the log keeps it.
+/// Splits the result of [`line()`] into SQLSTATE and message.
 pub fn from_line(line: &str) -> (PgSqlErrorCode, String) {
     let unknown = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
     let Some((message, rest)) = line.rsplit_once(CODE) else { return (unknown, line.to_owned()) };
@@ -23,8 +23,7 @@ pub fn from_line(line: &str) -> (PgSqlErrorCode, String) {
     (code, message.to_owned())
 }
 
-/// Whether trying again later may help: a node or the leader is away, or
-/// somebody was in the way.
+/// Whether a retry may succeed: a node or the leader was unreachable, or another transaction conflicted.
 pub fn is_transient(report: &Report) -> bool {
     use PgSqlErrorCode::*;
     matches!(

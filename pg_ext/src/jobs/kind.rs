@@ -1,4 +1,4 @@
-//! What a kind of job is made of.
+//! The interface that each kind of job implements.
 
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{JobId, JobKind};
@@ -10,9 +10,9 @@ use super::task::Tasking;
 
 /// How a step ended.
 pub enum Next {
-    /// There is another one: call again.
+    /// More steps follow.
     Again,
-    /// The job is done, but for this; empty if for nothing.
+    /// The job is done. The text says what was left out, if anything.
     Finished(String),
 }
 
@@ -20,26 +20,23 @@ pub enum Next {
 /// again, on this node or another: it goes on from what [`Driving::state`] says
 /// and looks at what is there rather than trust what it remembers.
 ///
-/// An error that passes (a node is away, a lock is not to be had) has the call
-/// repeated after a pause; any other one fails the job, or the task.
+/// After a transient error the call is repeated. Any other error fails the job, or the task.
 pub trait Kind {
-    /// Does the next step. In no transaction.
+    /// Performs the next step. Called outside of a transaction.
     fn step(&self, driving: &mut Driving) -> Result<Next, Report>;
 
-    /// Takes back what the steps have left, after a failure or a cancel. In no
-    /// transaction. Errors have it repeated.
+    /// Undoes the steps after a failure or a cancel. Called outside of a transaction, and again after any error.
     fn clean_up(&self, _driving: &mut Driving) -> Result<Next, Report> {
         Ok(Next::Finished(String::new()))
     }
 
-    /// The indexes that cleaning up drops on this node. It does so itself if it was down then. In no
-    /// transaction.
+    /// The indexes that cleanup drops on this node. A node that was down during cleanup drops them later by itself.
+    /// Called outside of a transaction.
     fn indexes_left(&self, _job: JobId) -> Result<Vec<LooseIndex>, Report> {
         Ok(Vec::new())
     }
 
-    /// Does this node's task, on any node. In no transaction. Returns a word
-    /// about it for people.
+    /// Performs this node's task and returns a summary for users. Called outside of a transaction.
     fn task(&self, tasking: &Tasking) -> Result<String, Report> {
         Err(tasking.unknown())
     }
@@ -48,24 +45,23 @@ pub trait Kind {
 /// Finds the code that carries out a job.
 pub type KindOf = fn(&JobKind) -> Box<dyn Kind>;
 
-/// An index of a leaf that is no part of an index of the parent, or any index of a
-/// copy.
+/// An index of a leaf that is not attached to an index of the parent, or any index of a replica or replicated table.
 pub struct LooseIndex {
-    /// Its name, unquoted.
+    /// The index's name, unquoted.
     pub name: String,
-    /// Its schema, unquoted.
+    /// The index's schema, unquoted.
     pub schema: String,
-    /// Whether its build ended.
+    /// Whether the index has been built completely.
     pub is_valid: bool,
 }
 
 impl LooseIndex {
-    /// Its name, qualified and quoted.
+    /// The index's name, qualified and quoted.
     pub fn qualified(&self) -> String {
         format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
     }
 
-    /// Whether it belongs to a leaf, where users have no indexes of their own.
+    /// Whether the index belongs to a leaf or replica, where users have no indexes of their own.
     pub fn is_of_leaf(&self) -> bool {
         [LEAF_SCHEMA, REPLICA_SCHEMA].contains(&self.schema.as_str())
     }

@@ -11,11 +11,11 @@ use raft::{Request, Response};
 
 use crate::node::log_client;
 
-/// What came of a proposal.
+/// The result of a proposal.
 pub struct Proposed {
-    /// Where it is in the log.
+    /// The position of the proposal in the log.
     pub index: LogIndex,
-    /// What it answered; a refusal leaves the job as it was.
+    /// The log's answer. A refusal leaves the job unchanged.
     pub answer: Result<Option<JobAnswer>, JobRefusal>,
 }
 
@@ -26,16 +26,18 @@ pub fn propose(command: JobCommand) -> Result<Proposed, Report> {
             let answer = match outcome {
                 Outcome::Job(answer) => Ok(Some(answer)),
                 Outcome::Refused(Refusal::Job(refusal)) => Err(refusal),
-                Outcome::Refused(other) => return Err(unexpected(&other.to_string())),
+                Outcome::Refused(other) => {
+                    return Err(unexpected_response().detail(other.to_string()));
+                }
                 _ => Ok(None),
             };
             Ok(Proposed { index, answer })
         }
-        _ => Err(unexpected("An answer of another kind.")),
+        _ => Err(unexpected_response()),
     }
 }
 
-/// Proposes what has no answer.
+/// Proposes a change and returns its position in the log. A refusal is an error.
 pub fn change(command: JobCommand) -> Result<LogIndex, Report> {
     let proposed = propose(command)?;
     proposed.answer.map_err(refused)?;
@@ -57,7 +59,8 @@ pub fn now() -> i64 {
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
-fn unexpected(detail: &str) -> Report {
+/// The error for a response of the metadata worker that does not match the request.
+pub fn unexpected_response() -> Report {
     let code = PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION;
-    Report::new(code, "the metadata worker gave an unexpected answer").detail(detail)
+    Report::new(code, "the metadata worker gave an unexpected answer")
 }

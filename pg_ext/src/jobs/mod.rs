@@ -8,8 +8,8 @@
 //! server is, is started again from what the log says; so each step of a kind
 //! must stand being done twice, or half and then again.
 //!
-//! A new kind: a variant of [`cluster::jobs::JobKind`], a file in `kinds` that
-//! implements [`kind::Kind`], and a line in [`kinds::of`].
+//! A new kind needs a variant of [`cluster::jobs::JobKind`], and in `crate::operations::job_kinds` a file that
+//! implements [`kind::Kind`] and a line in `mod.rs`.
 
 mod client_deadlock;
 mod cutover;

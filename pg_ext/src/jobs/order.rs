@@ -1,13 +1,12 @@
 //! Jobs that wait for older ones.
 
 use cluster::jobs::{Job, JobId, Jobs, Member, Named, ahead_of};
-use pg::Report;
+use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use crate::catalog::{queries, registry};
 
-/// The older job that works at the same tables, as far as this node knows them. In
-/// a transaction.
+/// The older job that works on the same tables, as far as this node knows them. Needs a transaction.
 pub fn older_job(job: &Job, jobs: &Jobs) -> Result<Option<JobId>, Report> {
     let registry = registry()?;
     Ok(ahead_of(job, jobs, |named| {
@@ -30,22 +29,21 @@ fn table_of_index(index: &str) -> Option<pg_sys::Oid> {
                  WHERE indexrelid OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1))",
         &[index.into()],
     )
-    .ok()
-    .flatten()
+    .or_raise()
 }
 
-/// What people are told of it.
+/// The message of a job that waits for the job `older`.
 pub fn waits_for(older: JobId, jobs: &Jobs) -> String {
     let kind = jobs.get(older).map_or("job", |job| job.kind.name());
     format!("waits for job {older} ({kind}), which works at the same tables")
 }
 
-/// What the keys of its moves begin with.
+/// The prefix of the keys of the moves that `job` submits.
 pub fn key_of(job: JobId) -> String {
     format!("rebalance {job} ")
 }
 
-/// The moves that a job has submitted and that are not over, also those that it has not noted yet.
+/// The unfinished moves that `job` has submitted, including those that it has not yet recorded in its state.
 pub fn moves_of(job: JobId, jobs: &Jobs) -> impl Iterator<Item = &Job> {
     let key = key_of(job);
     jobs.all().filter(move |job| job.key.starts_with(&key) && !job.status.is_over())

@@ -10,7 +10,7 @@ use pg::{OrRaise, Report, compat, session};
 use pgrx::prelude::*;
 use raft::Request;
 
-use super::client_deadlock::{Holdings, LOOKS_APART};
+use super::client_deadlock::{Holdings, JOB_DEADLOCK_CHECK_INTERVAL};
 use super::order::{older_job, waits_for};
 use super::{log, submit};
 use crate::catalog::registry;
@@ -36,7 +36,7 @@ fn jobs_json() -> String {
         serde_json::json!({
             "id": job.id,
             "cmd_type": job.kind.name(),
-            "cmd_opts": options(&job.kind),
+            "cmd_opts": options(&job.kind).or_raise(),
             "status": job.status.as_str(),
             "is_ending": job.ending.is_some(),
             "message": message(job, metadata.jobs()).or_raise(),
@@ -53,17 +53,16 @@ fn jobs_json() -> String {
     serde_json::Value::from_iter(jobs).to_string()
 }
 
-/// What a job was asked for, with a colocation group by the name of a table.
-fn options(kind: &JobKind) -> Vec<String> {
+/// A job's options for display, in which the name of a table stands for its colocation group.
+fn options(kind: &JobKind) -> Result<Vec<String>, Report> {
     let mut options = kind.options();
     if let JobKind::Rebalance(RebalanceGoal { group: Some(group), .. }) = kind
-        && let Ok(registry) = registry()
-        && let Some(table) = registry.tables().iter().find(|table| table.group_id == *group)
+        && let Some(table) = registry()?.tables().iter().find(|table| table.group_id == *group)
         && let Some(option) = options.first_mut()
     {
         *option = printed_name(table.rel);
     }
-    options
+    Ok(options)
 }
 
 /// What went wrong last or what the job waits for.
@@ -80,13 +79,15 @@ fn wait_cmd(id: i64) -> &'static str {
     // The job may have to wait for what this transaction holds: its snapshot,
     // at least, which a statement that is alone needs no more.
     session::not_in_a_block("shardman.wait_cmd()").or_raise();
-    // What another node was told before this call is known here after it.
+    // The job may have been submitted on another node just before this call.
     log_client::ask(&Request::Confirm).or_raise();
     let mut holdings = Holdings::find().or_raise();
     if !holdings.changes_tables {
         compat::let_index_builds_pass();
     }
-    let job = submit::wait_checking(job_id(id), LOOKS_APART, |job, jobs| holdings.check(job, jobs));
+    let job = submit::wait_checking(job_id(id), JOB_DEADLOCK_CHECK_INTERVAL, |job, jobs| {
+        holdings.check(job, jobs)
+    });
     if !holdings.changes_tables {
         // The transaction may go on to write, and then index builds have to wait for it.
         compat::renew_virtual_transaction();
@@ -94,7 +95,7 @@ fn wait_cmd(id: i64) -> &'static str {
     job.or_raise().status.as_str()
 }
 
-/// Has a job stop and take back what it has made.
+/// Cancels a job, which then undoes its work.
 #[pg_extern(sql = false)]
 fn cancel_cmd(id: i64) {
     let change = || {
@@ -104,7 +105,7 @@ fn cancel_cmd(id: i64) {
     change().or_raise()
 }
 
-/// Has a job that has failed or was canceled tried again.
+/// Restarts a job that has failed or was canceled.
 #[pg_extern(sql = false)]
 fn resume_cmd(id: i64) {
     let change = || {
@@ -125,7 +126,7 @@ fn owned(id: JobId) -> Result<Job, Report> {
     let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
     let job = metadata.jobs().get(id).ok_or(JobRefusal::Unknown { id }).map_err(log::refused)?;
     let owner = CString::new(&*job.owner).unwrap_or_default();
-    // SAFETY: syscache look-ups by a NUL-terminated name.
+    // SAFETY: `owner` is a C string that outlives the lookup; the other calls take no pointer.
     let is_allowed = unsafe {
         let (user, owner) = (pg_sys::GetUserId(), pg_sys::get_role_oid(owner.as_ptr(), true));
         pg_sys::superuser()

@@ -1,25 +1,23 @@
 //! Submitting a job and waiting for it.
 #![allow(unsafe_code)]
 
-use pg::transaction;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use cluster::jobs::{Job, JobAnswer, JobCommand, JobId, JobKind, JobRefusal, JobStatus, Jobs};
 use cluster::{LogIndex, NodeId};
-use pg::Report;
 use pg::session::current_user;
+use pg::{Report, transaction};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
+use super::driver::JOB_LOG_WAIT_TIMEOUT;
 use super::{errors, log};
 use crate::node::identity::my_identity;
 use crate::node::log_client::ask_log;
 use crate::node::role::random_hex;
 
-/// For one look at the log.
-const LOOK: Duration = Duration::from_secs(30);
-/// Proposals whose outcome is unknown are repeated: the key makes them one.
+/// How often a submission with an unknown outcome is proposed. Its key prevents duplicates.
 const PROPOSALS: usize = 3;
 
 /// Submits a job of the current user, to be driven by this node as long as it
@@ -29,8 +27,7 @@ pub fn submit(kind: JobKind) -> Result<JobId, Report> {
     submit_as(kind, random_hex(16)?, current_user(), home)
 }
 
-/// The same for another user, to be driven by another node. The same key again is
-/// the same job.
+/// Submits a job of `owner`, to be driven by node `home`. Submitting the same key again returns the same job.
 pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Result<JobId, Report> {
     check_read_only(&kind)?;
     let at = log::now();
@@ -50,10 +47,7 @@ pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Res
             wait_until_applied(proposed.index)?;
             Ok(id)
         }
-        _ => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "the metadata worker gave an unexpected answer",
-        )),
+        _ => Err(log::unexpected_response()),
     }
 }
 
@@ -72,17 +66,17 @@ pub fn check_read_only(kind: &JobKind) -> Result<(), Report> {
 pub fn wait_until_applied(index: LogIndex) -> Result<(), Report> {
     let mut seen = LogIndex(0);
     while seen < index {
-        (seen, _) = ask_log(seen, LOOK)?;
+        (seen, _) = ask_log(seen, JOB_LOG_WAIT_TIMEOUT)?;
     }
     Ok(())
 }
 
-/// Waits until a job is over. Answers to cancel, which leaves the job alone.
+/// Waits until a job has ended. Canceling the wait does not cancel the job.
 pub fn wait(id: JobId) -> Result<Job, Report> {
-    wait_checking(id, LOOK, |_, _| Ok(()))
+    wait_checking(id, JOB_LOG_WAIT_TIMEOUT, |_, _| Ok(()))
 }
 
-/// The same, unless `check` fails. It is called when the log has news, and after `timeout` without.
+/// Waits until a job has ended or `check` fails. `check` is called when the log advances, or else after `timeout`.
 pub fn wait_checking(
     id: JobId,
     timeout: Duration,
@@ -105,12 +99,12 @@ pub fn wait_checking(
 /// with no snapshot and no lock that the job would have to wait for. Whatever
 /// interrupts the wait cancels the job. An error if the job has failed.
 ///
-/// Ends the present transaction and begins another: the statement must have
+/// Ends the current transaction and begins another: the statement must have
 /// been found to be alone.
 pub fn submit_and_wait(kind: JobKind) -> Result<(), Report> {
     let id = submit(kind)?;
-    // SAFETY: guarded calls; the caller's contract, as for the statements that
-    // do the same on one server. What the hook was given outlives it.
+    // SAFETY: the statement is alone in its transaction, so it may commit as PostgreSQL's concurrent commands do. The
+    // arguments of the utility hook outlive the transaction.
     unsafe {
         if pg_sys::ActiveSnapshotSet() {
             pg_sys::PopActiveSnapshot();
@@ -118,15 +112,15 @@ pub fn submit_and_wait(kind: JobKind) -> Result<(), Report> {
         pg_sys::CommitTransactionCommand();
         pg_sys::StartTransactionCommand();
     }
-    see_through(id)
+    wait_or_cancel(id)
 }
 
-/// The same within the present transaction, which must have no lock that the job needs.
+/// Submits a job and waits for it within the current transaction, which must hold no lock that the job needs.
 pub fn run(kind: JobKind) -> Result<(), Report> {
-    see_through(submit(kind)?)
+    wait_or_cancel(submit(kind)?)
 }
 
-fn see_through(id: JobId) -> Result<(), Report> {
+fn wait_or_cancel(id: JobId) -> Result<(), Report> {
     let waited = PgTryBuilder::new(AssertUnwindSafe(|| wait(id)))
         .catch_others(|error| {
             // Best effort: the job can be canceled by hand as well.

@@ -8,24 +8,22 @@ use cluster::{LogIndex, NodeId};
 use pg::{Report, transaction, wait};
 use pgrx::prelude::*;
 
+use super::driver::{JOB_LOG_WAIT_TIMEOUT, JOB_MAX_RETRY_INTERVAL, JOB_RETRY_INTERVAL};
 use super::kind::KindOf;
 use super::{errors, log};
 use crate::node::identity::my_identity;
 use crate::node::log_client::ask_log;
 
-const LOOK: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15);
-/// Between two reports of how far a task is: each is an entry of the log.
-const REPORTED_AFTER: Duration = Duration::from_secs(1);
+/// Minimum time between two progress reports of a job's task, each of which is an entry of the metadata log.
+const TASK_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// This node's task under way.
+/// The task that this node is running for a job.
 pub struct Tasking {
-    /// As it was when the task began.
+    /// The job as of the start of the task.
     pub job: Job,
     /// This node.
     pub me: NodeId,
-    /// What it is to do, for the kind to read.
+    /// The name of the task, which the job's kind interprets.
     pub what: String,
     reported: Cell<Option<Instant>>,
 }
@@ -36,7 +34,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
     let Some(tasking) = Tasking::take(id, round, me)? else { return Ok(()) };
     let kind = kind_of(&tasking.job.kind);
     tasking.report(TaskStatus::InProgress, String::new())?;
-    let mut pause = PAUSE;
+    let mut pause = JOB_RETRY_INTERVAL;
     loop {
         match transaction::catching_errors(|| kind.task(&tasking)) {
             Ok(detail) => return tasking.report(TaskStatus::Done, detail),
@@ -45,7 +43,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
                 log!("shardman: job {id}: {line}");
                 tasking.report(TaskStatus::InProgress, line)?;
                 wait::pause(pause);
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
             }
             Err(report) => {
                 let line = errors::line(&report);
@@ -58,7 +56,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
 
 impl Tasking {
     fn take(id: JobId, round: u64, me: NodeId) -> Result<Option<Self>, Report> {
-        let (_, metadata) = ask_log(LogIndex(0), LOOK)?;
+        let (_, metadata) = ask_log(LogIndex(0), JOB_LOG_WAIT_TIMEOUT)?;
         let Some(job) = metadata.jobs().get(id).filter(|job| job.round == round) else {
             return Ok(None);
         };
@@ -69,10 +67,9 @@ impl Tasking {
         Ok(Some(Tasking { job, me, what, reported: Cell::new(None) }))
     }
 
-    /// Tells how far the task is, not too often. An error if the task was
-    /// taken back: then it must end.
+    /// Reports the task's progress, at a limited rate. Fails if the task was withdrawn; it must then end.
     pub fn note(&self, detail: impl FnOnce() -> String) -> Result<(), Report> {
-        if self.reported.get().is_some_and(|at| at.elapsed() < REPORTED_AFTER) {
+        if self.reported.get().is_some_and(|at| at.elapsed() < TASK_PROGRESS_INTERVAL) {
             return Ok(());
         }
         self.report(TaskStatus::InProgress, detail())

@@ -10,18 +10,15 @@ use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
 
-/// Runs one utility statement at top level, as this worker's user. In no
-/// transaction before and after.
+/// Runs one utility statement at top level, as this worker's user. Must be called outside of a transaction.
 pub fn run(sql: &str) -> Result<(), Report> {
     let text = CString::new(sql).map_err(|_| {
         Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")
     })?;
     catching_errors(|| {
         let _own_work = OwnWork::begin();
-        // SAFETY: guarded calls, in the order that a client's command has them.
-        // The statement lives in a context of its own, because it may commit
-        // on its way; the context is a child of the top one and is deleted
-        // here, or kept after an error until the worker ends.
+        // SAFETY: the calls follow the order of a client's command. The statement may commit, so it lives in its own
+        // child of `TopMemoryContext`, which is deleted here, or kept after an error until the worker ends.
         unsafe {
             pg_sys::SetCurrentStatementStartTimestamp();
             pg_sys::StartTransactionCommand();

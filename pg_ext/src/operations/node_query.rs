@@ -8,7 +8,7 @@ use cluster::NodeId;
 use fdw::session;
 use pg::lists::cells;
 use pg::strings::text_of;
-use pg::{OrRaise, Report, compat};
+use pg::{OrRaise, Report, compat, rows};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -56,19 +56,13 @@ fn columns_on(node: NodeId, statement: &str) -> Result<Vec<(String, String)>, Re
     }
     let sql = "SELECT name, type FROM shardman.query_columns($1, $2)";
     let remote = session::for_node(node)?;
-    let rows = remote.query(sql, &[Some(&node.to_string()), Some(statement)])?;
-    let pair = |row: Vec<Option<String>>| {
-        let mut values = row.into_iter().flatten();
-        values.next().zip(values.next())
-    };
-    Ok(rows.into_iter().filter_map(pair).collect())
+    rows::parse_all(&remote.query(sql, &[Some(&node.to_string()), Some(statement)])?)
 }
 
-/// Of the last statement that returns rows.
+/// The column names and types of the last command in `statement` that returns rows.
 fn columns_here(statement: &str) -> Result<Vec<(String, String)>, Report> {
     let statement = CString::new(statement).map_err(|_| not_in_a_function())?;
-    // SAFETY: guarded calls; the plan and its descriptors live until SPI_finish, and what is
-    // returned is copied before.
+    // SAFETY: the plan and its descriptors live until `SPI_finish`, and the results are copied before that.
     unsafe {
         pg_sys::SPI_connect();
         let plan = pg_sys::SPI_prepare(statement.as_ptr(), 0, std::ptr::null_mut());

@@ -22,14 +22,13 @@ use crate::txn::recovery;
 
 /// Carries out one command.
 pub fn apply(command: NodeCommand) -> Result<(), Report> {
-    // Without a snapshot, for which others may wait that this waits for.
+    // Wait without a snapshot: the sessions that this one waits for might wait for it.
     match command {
         NodeCommand::ReachDdl { after, is_alone } => schema_change::wait_for(after, is_alone)?,
         NodeCommand::BeginDdl { after, .. } => schema_change::wait_for(after, false)?,
         _ => {}
     }
-    // SAFETY: a snapshot for the queries that follow; popped at the end, or by
-    // the transaction's abort.
+    // SAFETY: a transaction is open; the snapshot is popped below, or by the abort.
     unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot()) };
     let done = match command {
         NodeCommand::ReachDdl { .. } => Ok(()),
@@ -84,12 +83,12 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
             recovery::mark_promotion()?;
             moves::apply_promotion(&promoted)
         }
-        NodeCommand::DropReplicas(dropped) => replicas::let_go(&dropped),
+        NodeCommand::DropReplicas(dropped) => replicas::drop_replicas(&dropped),
         NodeCommand::AlignReplicas { table } => replicas::align(table),
-        NodeCommand::WantReplicas { group, count } => replicas::want(group, count),
+        NodeCommand::WantReplicas { group, count } => replicas::set_wanted_count(group, count),
         NodeCommand::Drop { tables, statement } => drop::apply(&tables, &statement),
     };
-    // SAFETY: the one pushed above.
+    // SAFETY: the active snapshot is the one that this function has pushed.
     unsafe { pg_sys::PopActiveSnapshot() };
     done
 }

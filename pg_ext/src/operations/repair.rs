@@ -1,17 +1,12 @@
-//! `shardman.repair()`: tables that pg_dump took from a node of another cluster are
-//! sharded again. What is there after psql has restored them (see `restoring`) are
-//! ordinary partitioned tables of this node; which of them are meant, catalogue
-//! queries say (`catalog_sql/schema/repair.sql`).
-#![allow(unsafe_code)]
+//! `shardman.repair()` shards the tables again that pg_dump took from a node of another cluster. psql restores them as
+//! ordinary partitioned tables (see `crate::ddl::restore`); the queries in `catalog_sql/schema/repair.sql` find them.
 
-use pg::session;
 use std::collections::HashMap;
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{StorageParameter, separate_options};
 use pg::relation::{owner_name, owner_of, printed_name, qualified_name};
-use pg::strings::text_of;
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, locks, rows, session, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::objects::with_system_names;
@@ -45,7 +40,7 @@ fn repair_all() -> Result<i32, Report> {
     }
     lock_ddl()?;
     schema_change::note_other_work();
-    // Once more: somebody else may have been at it.
+    // Read again under the lock: another session may have repaired them meanwhile.
     let tables = restored()?;
     if let Some(table) = tables.iter().find(|table| table.obstacle.is_some()) {
         let name = printed_name(table.rel);
@@ -62,7 +57,7 @@ fn repair_all() -> Result<i32, Report> {
     let references: Vec<pg_sys::Oid> = list("SELECT shardman.restored_references()")?;
     references.into_iter().try_for_each(convert::replicate)?;
     drop_keys_among_restored()?;
-    // The names outlive the tables, which are made anew.
+    // Tables are kept by name, since rebuilding changes their OIDs.
     let mut roots: HashMap<&str, String> = HashMap::new();
     for table in &tables {
         let name = qualified_name(table.rel);
@@ -155,18 +150,10 @@ fn positions_in_rows() -> Result<Vec<(pg_sys::Oid, String)>, Report> {
 }
 
 fn positions(query: &str) -> Result<Vec<(pg_sys::Oid, String)>, Report> {
-    with_system_names(|| {
-        Spi::connect(|client| {
-            let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
-                Ok((row.get(1)?.unwrap_or(pg_sys::InvalidOid), row.get(2)?.unwrap_or_default()))
-            };
-            client.select(query, None, &[])?.map(read).collect()
-        })
-    })
+    with_system_names(|| rows::select(query, &[]))
 }
 
-/// The dump sets a sequence where one node stood, which says nothing of what the others had drawn.
-/// None is set back.
+/// Advances the sequences past all used values, since the dump has only one node's position. None is set back.
 fn advance_sequences() -> Result<(), Report> {
     for (sequence, last) in noted_positions()?.into_iter().chain(positions_in_rows()?) {
         let present = match registry()?.sequence(sequence) {
@@ -186,11 +173,8 @@ fn advance_sequences() -> Result<(), Report> {
 
 fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {
     let Restored { rel, columns, num_parts, leaves, .. } = table;
-    // SAFETY: guarded calls; locks are held to the end of the transaction.
-    unsafe {
-        for locked in std::iter::once(rel).chain(leaves) {
-            pg_sys::LockRelationOid(*locked, pg_sys::AccessExclusiveLock as i32);
-        }
+    for locked in std::iter::once(rel).chain(leaves) {
+        locks::lock_relation(*locked, pg_sys::AccessExclusiveLock);
     }
     let option = |name: &str, value: String| StorageParameter {
         namespace: None,
@@ -221,45 +205,28 @@ fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {
 
 fn list<T: pgrx::FromDatum + pgrx::IntoDatum>(query: &str) -> Result<Vec<T>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(query, None, &[])?;
-        let mut all = Vec::new();
-        for row in rows {
-            all.extend(row.get::<T>(1)?);
-        }
-        Ok(all)
-    })
+    Ok(rows::select::<Option<T>>(query, &[])?.into_iter().flatten().collect())
 }
 
 fn restored() -> Result<Vec<Restored>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT rel, distribution_columns, num_parts, leaves, kin, obstacle FROM shardman.restored_tables()",
-            None,
-            &[],
-        )?;
-        let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
-            let rel = row.get(1)?.unwrap_or(pg_sys::InvalidOid);
-            let num_parts = row.get(3)?.unwrap_or_default();
-            Ok(Restored {
-                rel,
-                columns: row.get(2)?.unwrap_or_default(),
-                num_parts,
-                leaves: row.get(4)?.unwrap_or_default(),
-                kin: match num_parts {
-                    // Those of a distributed schema were together, whatever their keys are.
-                    1 => schema_of(rel),
-                    _ => row.get(5)?.unwrap_or_default(),
-                },
-                obstacle: row.get(6)?,
-            })
-        };
-        rows.map(read).collect()
-    })
-}
-
-fn schema_of(rel: pg_sys::Oid) -> String {
-    // SAFETY: syscache look-ups; a palloc'd name or null.
-    unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) }
+    let found = rows::select::<(
+        pg_sys::Oid,
+        Option<String>,
+        Option<i32>,
+        Vec<pg_sys::Oid>,
+        String,
+        Option<String>,
+    )>(
+        "SELECT rel, distribution_columns, num_parts, leaves, kin, obstacle FROM shardman.restored_tables()",
+        &[],
+    )?;
+    let tables = found.into_iter().map(|(rel, columns, num_parts, leaves, kin, obstacle)| {
+        // These are NULL for a table that another session repairs concurrently.
+        let (columns, num_parts) = (columns.unwrap_or_default(), num_parts.unwrap_or_default());
+        // The tables of a distributed schema were colocated, whatever their keys are.
+        let kin = if num_parts == 1 { syscache::schema_name_of(rel) } else { kin };
+        Restored { rel, columns, num_parts, leaves, kin, obstacle }
+    });
+    Ok(tables.collect())
 }

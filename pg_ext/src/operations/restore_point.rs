@@ -16,7 +16,7 @@ use crate::rpc::peers::allowing_ddl;
 use crate::schema_change::{lock_ddl, need_every_member};
 use crate::txn::snapshot::take::{Operation, at_one_instant};
 
-/// PostgreSQL's limit, in bytes.
+/// PostgreSQL's limit for the name of a restore point, in bytes.
 const LONGEST_NAME: usize = 63;
 
 #[pg_extern(sql = false)]
@@ -25,7 +25,7 @@ fn create_restore_point(name: &str) {
     create(name).or_raise()
 }
 
-/// This node's part, at another's request.
+/// Writes the restore point into this node's WAL, at another node's request.
 #[pg_extern(sql = false)]
 fn write_restore_point(name: &str) {
     write(&checked(name).or_raise());
@@ -35,7 +35,7 @@ fn write_restore_point(name: &str) {
 /// them, and of no more use.
 pub fn create(name: &str) -> Result<(), Report> {
     let local = checked(name)?;
-    // No change of the schema is half carried out then, or to be applied.
+    // Under the DDL lock no schema change is half done, or waiting to be applied.
     lock_ddl()?;
     let (registry, me) = (registry()?, my_identity()?.node_id);
     need_every_member()?;
@@ -46,7 +46,7 @@ pub fn create(name: &str) -> Result<(), Report> {
     let operation = Operation {
         there: &|all| {
             let sent = all.send(&there).map_err(|error| spoilt(error.into()))?;
-            // Before it is looked at whether the gates are still closed.
+            // This must precede the check that the commit gates are still closed.
             write(&local);
             sent.collect().map_err(|error| spoilt(error.into()))
         },
@@ -85,6 +85,6 @@ fn checked(name: &str) -> Result<CString, Report> {
 }
 
 fn write(name: &CString) {
-    // SAFETY: guarded calls; the name is shorter than PostgreSQL's limit.
+    // SAFETY: `name` is a C string within PostgreSQL's limit, and the result is the end of an inserted record.
     unsafe { pg_sys::XLogFlush(pg_sys::XLogRestorePoint(name.as_ptr())) }
 }

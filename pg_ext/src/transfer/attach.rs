@@ -3,9 +3,9 @@
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
-use pg::Report;
 use pg::relation::qualified_name;
-use pg::strings::text_of;
+use pg::rows::Required;
+use pg::{Report, syscache, transaction};
 use pgrx::pg_sys::AsPgCStr;
 use pgrx::prelude::*;
 
@@ -14,8 +14,8 @@ use crate::catalog::queries;
 use crate::partitions::flip::Flip;
 use crate::partitions::lookup::{Leaf, find};
 
-/// Of the check that spares ATTACH a look at every row.
-const BOUND: &str = "shardman_bound";
+/// The name of the temporary CHECK constraint that lets ATTACH PARTITION skip its scan.
+const BOUND_CONSTRAINT: &str = "shardman_bound";
 /// PostgreSQL cuts the names that it chooses to 63 bytes, between characters of up to 4 bytes. A name
 /// of this length may therefore have lost the partition's number.
 const MAY_BE_CUT: usize = 59;
@@ -29,57 +29,54 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// Of a leaf that is attached.
+    /// Reads the bound of an attached leaf.
     pub fn of(leaf: &Leaf) -> Result<Bound, Report> {
         let (clause, condition) = Spi::get_two_with_args::<String, String>(
             "SELECT pg_catalog.pg_get_expr(relpartbound, oid), pg_catalog.pg_get_partition_constraintdef(oid)
              FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
             &[leaf.oid.into()],
         )?;
-        let (clause, condition) = (clause.unwrap_or_default(), condition.unwrap_or_default());
+        let clause = clause.required("the bound of a partition")?;
+        let condition = condition.required("the constraint of a partition")?;
         Ok(Bound { parent: leaf.parent, clause, condition })
     }
 
-    /// Attaches a copy in the leaf's place, which is free. No row is looked at: they all come from a
-    /// partition of the same bound, which has checked them.
+    /// Attaches a copy with this bound, which no partition may have now. The rows are not scanned: they all come from a
+    /// partition with the same bound, which has checked them.
     pub fn attach(&self, copy: pg_sys::Oid) -> Result<(), Report> {
         let Bound { parent, clause, condition } = self;
         let (name, table) = (qualified_name(*parent), qualified_name(copy));
         Spi::run(&format!(
-            "ALTER TABLE {table} ADD CONSTRAINT {BOUND} CHECK ({condition}) NOT VALID"
+            "ALTER TABLE {table} ADD CONSTRAINT {BOUND_CONSTRAINT} CHECK ({condition}) NOT VALID"
         ))?;
         checks::add_missing(*parent, copy)?;
-        // Also those that were validated on the partition since the copy has them.
+        // This includes constraints that were validated on the partition after the copy got them.
         Spi::run_with_args(
             "UPDATE pg_catalog.pg_constraint SET convalidated = true
              WHERE conrelid OPERATOR(pg_catalog.=) $1 AND NOT convalidated
                AND conname OPERATOR(pg_catalog.=) ANY (
                    SELECT $2::pg_catalog.name UNION ALL SELECT conname FROM pg_catalog.pg_constraint
                    WHERE conrelid OPERATOR(pg_catalog.=) $3 AND convalidated)",
-            &[copy.into(), BOUND.into(), (*parent).into()],
+            &[copy.into(), BOUND_CONSTRAINT.into(), (*parent).into()],
         )?;
-        // SAFETY: the table exists and is locked by the ALTER TABLE.
-        unsafe {
-            pg_sys::CacheInvalidateRelcacheByRelid(copy);
-            pg_sys::CommandCounterIncrement();
-        }
+        syscache::invalidate_relation(copy);
+        transaction::next_command();
         let flip = Flip::over_foreign_keys(*parent)?;
         Spi::run(&format!("ALTER TABLE {name} ATTACH PARTITION {table} {clause}"))?;
         flip.back()?;
-        Ok(Spi::run(&format!("ALTER TABLE {table} DROP CONSTRAINT {BOUND}"))?)
+        Ok(Spi::run(&format!("ALTER TABLE {table} DROP CONSTRAINT {BOUND_CONSTRAINT}"))?)
     }
 }
 
-/// Before a copy goes to the schema of leaves. PostgreSQL shortens the names that it chooses for indexes,
-/// so those of two partitions may be the same in two schemas.
+/// Renames those indexes of a copy whose names are taken in the schema of leaves. PostgreSQL truncates the names that
+/// it chooses, so indexes of two partitions in different schemas may have the same name.
 pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
     let indexes = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(SELECT indexrelid FROM pg_catalog.pg_index WHERE indrelid OPERATOR(pg_catalog.=) $1)",
         &[copy.into()],
     )?;
     for index in indexes.unwrap_or_default() {
-        // SAFETY: a syscache look-up; a palloc'd name or null.
-        let name = unsafe { text_of(pg_sys::get_rel_name(index)) };
+        let name = syscache::relation_name(index);
         if find(LEAF_SCHEMA, &name).is_some() {
             let (index, name) = (qualified_name(index), quote_identifier(&free_name(&name)));
             Spi::run(&format!("ALTER INDEX {index} RENAME TO {name}"))?;
@@ -106,8 +103,8 @@ pub fn rename_array_type(leaf: &Leaf, schema: &str) -> Result<(), Report> {
         &[copy.into(), name.as_str().into()],
     )?;
     let Some(array) = array else { return Ok(()) };
-    // SAFETY: guarded calls; the name is a palloc'd C string, and an array type is in the schema of
-    // its table. ALTER TYPE would refuse to rename it.
+    // SAFETY: the name is a palloc'd C string, and an array type is in the schema of its table. ALTER TYPE would refuse
+    // to rename it.
     unsafe {
         pg_sys::RenameTypeInternal(array, name.as_pg_cstr(), pg_sys::get_rel_namespace(copy));
         pg_sys::CommandCounterIncrement();
@@ -130,8 +127,7 @@ fn cut(name: &str, bytes: usize) -> &str {
     &name[..end.unwrap_or(0)]
 }
 
-/// This name for an index of a copy, unless another leaf's has it here: it has to go to the schema
-/// of leaves.
+/// `wanted`, or a numbered variant of it, such that no index of a leaf, copy or replica on this node has the name.
 fn free_name(wanted: &str) -> String {
     let schemas = [LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA];
     let is_free = |name: &str| schemas.iter().all(|schema| find(schema, name).is_none());

@@ -1,10 +1,10 @@
-//! Changing copies as their originals have changed.
+//! Applies the changes of a partition to its copy, as SQL statements.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
 
 use cluster::rebalance::{DomainValue, Relation, Statement};
-use pg::Report;
+use pg::{Report, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
@@ -13,9 +13,9 @@ use crate::catalog::ActingAs;
 use crate::node::worker::default_search_path;
 use crate::partitions::lookup::{Leaf, find};
 
-/// Literals mean what the source has printed, and operators of the types of the columns of copies
-/// in this schema are found, in this transaction or in the session. Users' functions keep the default search path.
-pub fn set_up(schema: &str, leaves: &[Leaf], is_local: bool) -> Result<(), Report> {
+/// Sets the formats in which the source prints literals, and extends the default search path to find the operators of
+/// the copies' column types. With `is_local` the settings last for the transaction, else for the session.
+pub fn set_apply_settings(schema: &str, leaves: &[Leaf], is_local: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let tables: Vec<_> = leaves.iter().filter_map(|leaf| find(schema, &leaf.name)).collect();
     Spi::run_with_args(
@@ -71,8 +71,7 @@ fn parameter(value: &DomainValue) -> Result<DatumWithOid<'static>, Report> {
     Ok(unsafe { DatumWithOid::new(Input::of(domain, -1).read(&text), domain) })
 }
 
-/// Finds the columns that the copy in this schema computes by itself, those of domains, and whether it is
-/// several tables.
+/// Marks in `relation` the generated and domain columns of its copy in `schema`, and whether that copy is partitioned.
 pub fn mark_generated(schema: &str, relation: &mut Relation) -> Result<(), Report> {
     let Some(table) = find(schema, &relation.name) else { return Ok(()) };
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -82,9 +81,7 @@ pub fn mark_generated(schema: &str, relation: &mut Relation) -> Result<(), Repor
         &[table.into()],
     )?
     .unwrap_or_default();
-    // SAFETY: a syscache look-up.
-    let kind = unsafe { pg_sys::get_rel_relkind(table) };
-    relation.has_ranges = kind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE;
+    relation.has_ranges = syscache::relation_kind(table) == pg_sys::RELKIND_PARTITIONED_TABLE;
     let domains = domains_of(table)?;
     for column in &mut relation.columns {
         let domain = domains.iter().find(|(name, _)| *name == column.name);

@@ -7,7 +7,7 @@
 use cluster::identifier::quote_identifier;
 use pg::relation::qualified_name;
 use pg::strings::text_of;
-use pg::{Report, compat, functions};
+use pg::{Report, compat, functions, transaction};
 use pgrx::PgRelation;
 use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::{Node, Oid};
@@ -25,7 +25,7 @@ pub fn drop_refusing_checks(parent: Oid, copy: Oid) -> Result<(), Report> {
         parent.to_u32()
     ))?;
     for (name, condition) in current_checks(copy) {
-        // SAFETY: a stored expression; guarded.
+        // SAFETY: `condition` is a valid expression tree in the current memory context.
         if unsafe { pg_sys::contain_mutable_functions(functions::spell_out_defaults(condition)) } {
             let (copy, name) = (qualified_name(copy), quote_identifier(&name));
             Spi::run(&format!("ALTER TABLE {copy} DROP CONSTRAINT {name}"))?;
@@ -34,7 +34,7 @@ pub fn drop_refusing_checks(parent: Oid, copy: Oid) -> Result<(), Report> {
     Ok(())
 }
 
-/// Gives them back, without a look at the rows.
+/// Adds the parent's CHECK and NOT NULL constraints that the copy lacks, without scanning its rows.
 pub fn add_missing(parent: Oid, copy: Oid) -> Result<(), Report> {
     let had: Vec<String> = current_checks(copy).into_iter().map(|(name, _)| name).collect();
     let (from, to) = (parent.to_u32(), copy.to_u32());
@@ -82,7 +82,7 @@ fn set_condition(copy: Oid, name: &str, condition: *mut Node, parent: Oid) -> Re
 
 /// The names and conditions of a table's CHECK constraints, in the current memory context.
 pub fn checks_of(table: &PgRelation) -> Vec<(String, *mut Node)> {
-    // SAFETY: guarded; the constraints are copied while the table is open, and there are as many as it says.
+    // SAFETY: the constraints are copied while `table` is open, and `check` has `num_check` elements.
     unsafe {
         let Some(constraints) = (*table.rd_att).constr.as_ref() else { return Vec::new() };
         let checks = (0..usize::from(constraints.num_check)).map(|at| &*constraints.check.add(at));
@@ -92,9 +92,7 @@ pub fn checks_of(table: &PgRelation) -> Vec<(String, *mut Node)> {
 
 /// [`checks_of`] a table as this transaction has changed it.
 fn current_checks(table: Oid) -> Vec<(String, *mut Node)> {
-    // SAFETY: guarded calls in a transaction.
-    checks_of(&unsafe {
-        pg_sys::CommandCounterIncrement();
-        PgRelation::with_lock(table, pg_sys::AccessShareLock as i32)
-    })
+    transaction::next_command();
+    // SAFETY: the relation is opened with a lock, and closed within this transaction.
+    checks_of(&unsafe { PgRelation::with_lock(table, pg_sys::AccessShareLock as i32) })
 }

@@ -1,4 +1,4 @@
-//! How the changes of a partition name their rows, and how a copy finds these.
+//! The replica identity of a partition, and the index with which its copy finds changed rows.
 
 use cluster::identifier::quote_identifier;
 use pg::Report;
@@ -8,19 +8,19 @@ use pgrx::prelude::*;
 use crate::catalog::generated::run_generated;
 use crate::partitions::lookup::Leaf;
 
-/// Before a leaf is published: one without a primary key tells its rows apart by all columns.
-pub fn tell_rows_apart(leaf: &Leaf) -> Result<(), Report> {
+/// Prepares a leaf for publication: without a usable primary key it gets REPLICA IDENTITY FULL.
+pub fn ensure_replica_identity(leaf: &Leaf) -> Result<(), Report> {
     if has_key(leaf.oid)? {
         return Ok(());
     }
     if has_generated(leaf.oid, 'v')? {
         return Err(keyless(leaf.parent));
     }
-    identify(leaf.oid, "FULL")
+    set_replica_identity(leaf.oid, "FULL")
 }
 
-/// Gives the copy of such a leaf in this schema an index that finds rows.
-pub fn make_finder(leaf: &Leaf, schema: &str) -> Result<(), Report> {
+/// Creates the index with which the copy in `schema` finds rows if the leaf has no usable primary key.
+pub fn create_lookup_index(leaf: &Leaf, schema: &str) -> Result<(), Report> {
     // By hash: every distribution column can be hashed, and has many values.
     let (name, table, column) = (leaf.finder(), leaf.within(schema), quote_identifier(&leaf.key));
     Ok(Spi::run(&format!("CREATE INDEX {name} ON {table} USING hash ({column})"))?)
@@ -43,8 +43,8 @@ pub fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
     }))
 }
 
-/// Says how rows of a table and of its partitions are told apart.
-pub fn identify(table: pg_sys::Oid, by: &str) -> Result<(), Report> {
+/// Sets the replica identity of a table and its partitions.
+pub fn set_replica_identity(table: pg_sys::Oid, by: &str) -> Result<(), Report> {
     run_generated(&format!(
         "SELECT pg_catalog.format('ALTER TABLE %I.%I REPLICA IDENTITY {by}', n.nspname, c.relname)
          FROM pg_catalog.pg_partition_tree({}) AS t
@@ -65,7 +65,7 @@ pub fn has_generated(table: pg_sys::Oid, kind: char) -> Result<bool, Report> {
     Ok(found == Some(true))
 }
 
-/// PostgreSQL would refuse every UPDATE and DELETE meanwhile.
+/// The error for a table on which PostgreSQL would refuse every UPDATE and DELETE while it is published.
 fn keyless(table: pg_sys::Oid) -> Report {
     let name = printed_name(table);
     Report::not_supported(format!("cannot copy a partition of table {name}"))

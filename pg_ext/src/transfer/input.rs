@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 
-use pg::Report;
+use pg::{Report, rows, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::queries;
@@ -24,7 +24,7 @@ impl Input {
     pub fn of(type_id: pg_sys::Oid, mut typmod: i32) -> Input {
         let (mut input, mut argument) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
         let mut function = pg_sys::FmgrInfo::default();
-        // SAFETY: guarded look-ups that write to these local variables; an unknown type raises.
+        // SAFETY: the lookups write only to these local variables; an unknown type raises an error.
         unsafe {
             let base = pg_sys::getBaseTypeAndTypmod(type_id, &raw mut typmod);
             pg_sys::getTypeInputInfo(base, &raw mut input, &raw mut argument);
@@ -66,26 +66,22 @@ pub fn domains_of(table: pg_sys::Oid) -> Result<Vec<(String, pg_sys::Oid)>, Repo
          WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND t.typtype OPERATOR(pg_catalog.=) 'd'",
         &[table.into()],
     )?;
-    let column = |row: &Vec<Option<String>>| {
-        Some((row[0].clone()?, row[1].as_ref()?.parse::<u32>().ok()?.into()))
-    };
-    Ok(rows.iter().filter_map(column).collect())
+    rows::parse_all(&rows)
 }
 
 #[allow(unsafe_code)]
 fn base_type(domain: pg_sys::Oid) -> pg_sys::Oid {
-    // SAFETY: a guarded syscache look-up; an unknown type raises.
+    // SAFETY: the lookup takes any OID; an unknown type raises an error.
     unsafe { pg_sys::getBaseType(domain) }
 }
 
-#[allow(unsafe_code)]
 fn set_type(table: pg_sys::Oid, column: &str, type_id: pg_sys::Oid) -> Result<(), Report> {
     queries::write(
         "UPDATE pg_catalog.pg_attribute SET atttypid = $3
          WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
         &[table.into(), column.into(), type_id.into()],
     )?;
-    // SAFETY: a guarded call within a transaction. It has the table's cache entry rebuilt.
-    unsafe { pg_sys::CommandCounterIncrement() };
+    // Rebuilds the table's cache entry.
+    transaction::next_command();
     Ok(())
 }

@@ -1,33 +1,32 @@
-//! Replication slots, which keep the changes of copies' originals.
+//! Replication slots, which retain the changes of partitions that are being copied.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
+use std::time::Duration;
 
 use cluster::rebalance::Lsn;
-use pg::{Report, compat};
+use pg::{Report, compat, rows, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::queries;
 
-/// Between two looks at a session that is about to end.
-const PAUSE_MS: i64 = 20;
+/// Interval of the checks whether a terminated session has released its replication slot.
+const SLOT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Creates a slot that brings what is committed from now on. It is temporary until it is fit for use,
-/// so that no error or crash leaves one behind that is not.
+/// Creates a slot that decodes what is committed from now on. It is temporary until it is usable, so that no error or
+/// crash leaves an unusable one behind.
 pub fn create_slot(name: &str, plugin: &str, is_two_phase: bool) -> Result<(), Report> {
-    // Without SPI: PostgreSQL's function loses whose resources are in use when it rolls back a
-    // subtransaction, which it does if somebody changes catalogs meanwhile; a query around it could
-    // then not give back its snapshot.
-    // SAFETY: plain reads and writes of the backend's own variables around a guarded
-    // call. An error ends the transaction.
+    // SPI is not used: PostgreSQL's function loses the resource owner when it rolls back a subtransaction, which it
+    // does after a concurrent catalog change. An enclosing query could then not release its snapshot.
+    // SAFETY: the saved memory context and resource owner outlive the call. An error ends the transaction.
     unsafe {
         let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
         compat::create_temporary_slot(name, plugin, is_two_phase);
         pg_sys::MemoryContextSwitchTo(context);
         pg_sys::CurrentResourceOwner = owner;
     }
-    leave_beginning_behind(name)?;
+    advance_past_start(name)?;
     compat::keep_slot(name);
     Ok(())
 }
@@ -39,14 +38,14 @@ pub fn create_slot(name: &str, plugin: &str, is_two_phase: bool) -> Result<(), R
 /// and it decodes later transactions with those: "could not map filenode" for a new table. This happens
 /// again each time that WAL is read. A snapshot that is saved after the start has no such gap, and
 /// decoding begins with it once the transactions that ran then are over and confirmed.
-fn leave_beginning_behind(name: &str) -> Result<(), Report> {
+fn advance_past_start(name: &str) -> Result<(), Report> {
     // Decoding saves a snapshot at the record that this writes, and looks where it may begin at the next.
-    flush_all();
+    flush_wal();
     wait_for_running_transactions()?;
     select(&format!(
         "SELECT pg_catalog.pg_replication_slot_advance({}, '{}')",
         quote_literal(name),
-        flush_all()
+        flush_wal()
     ))
 }
 
@@ -65,15 +64,15 @@ pub fn wait_for_running_transactions() -> Result<(), Report> {
     )?;
     for xid in running.into_iter().flatten() {
         let (xid, none) = (pg_sys::TransactionId::from(xid as u32), pg_sys::XLTW_Oper::XLTW_None);
-        // SAFETY: a guarded wait that answers to cancel and to deadlocks; any id that was assigned will do.
+        // SAFETY: `XLTW_None` allows null pointers, and any assigned id can be waited for.
         unsafe { pg_sys::XactLockTableWait(xid, null_mut(), null_mut(), none) };
     }
     Ok(())
 }
 
-/// Only WAL that is on disk is sent, and on an idle server nothing else brings it there soon.
-pub fn flush_all() -> Lsn {
-    // SAFETY: guarded calls on a primary with logical WAL; the first returns the end of a record.
+/// Flushes all WAL and returns its end. Only flushed WAL is sent, and an idle server would not flush it soon.
+pub fn flush_wal() -> Lsn {
+    // SAFETY: this server is a primary with logical WAL, and `end` is the end of an inserted record.
     unsafe {
         let end = pg_sys::LogStandbySnapshot();
         pg_sys::XLogFlush(end);
@@ -81,11 +80,11 @@ pub fn flush_all() -> Lsn {
     }
 }
 
-/// A move's driver and the sweep both drop the slot and the publication of a move that is over: one
-/// at a time, until its transaction ends.
+/// Serializes a move's driver and the sweep, which both drop the slot and the publication of a finished move. The lock
+/// is held until the transaction ends.
 pub fn lock_leftovers() {
     let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);
-    // SAFETY: a guarded call that answers to cancel; any OID can be locked.
+    // SAFETY: the lock manager takes any OID.
     unsafe { pg_sys::LockDatabaseObject(class, pg_sys::InvalidOid, 1, mode) }
 }
 
@@ -103,26 +102,12 @@ pub fn drop_slot(name: &str) -> Result<(), Report> {
             "SELECT active_pid FROM pg_catalog.pg_replication_slots
              WHERE slot_name OPERATOR(pg_catalog.=) {literal} AND active_pid IS NOT NULL"
         );
-        let reader = Spi::connect(|client| -> Result<Option<i32>, Report> {
-            Ok(client.select(&query, None, &[])?.next().and_then(|row| row.get(1).ok().flatten()))
-        })?;
-        let Some(reader) = reader else { break };
+        let Some(reader) = rows::select::<i32>(&query, &[])?.pop() else { break };
         select(&format!("SELECT pg_catalog.pg_terminate_backend({reader})"))?;
-        sleep(PAUSE_MS);
+        wait::pause(SLOT_RELEASE_POLL_INTERVAL);
     }
     select(&format!(
         "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
          WHERE slot_name OPERATOR(pg_catalog.=) {literal}"
     ))
-}
-
-/// Sleeps; answers to cancel.
-pub fn sleep(milliseconds: i64) {
-    // SAFETY: this process's latch.
-    unsafe {
-        let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
-        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, milliseconds, pg_sys::PG_WAIT_EXTENSION);
-        pg_sys::ResetLatch(pg_sys::MyLatch);
-    }
-    pgrx::check_for_interrupts!();
 }

@@ -12,7 +12,7 @@ use crate::catalog::tablespaces::tablespace_clause;
 use crate::partitions::lookup::{Leaf, find, owner_of, role_name};
 use crate::partitions::schema_rights::SchemaRights;
 
-/// Makes it in this schema. It has no indexes, unless `more` options of LIKE say so.
+/// Creates the empty copy of a leaf in `schema`. It has no indexes unless the LIKE options in `more` include them.
 pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Report> {
     let (name, parent) = (leaf.within(schema), leaf.parent_name());
     let level = leaf.second_level()?;
@@ -41,7 +41,7 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
             let range = quote_identifier(&own.subpart(subpart.number));
             Spi::run(&format!("ALTER TABLE {name} DETACH PARTITION {LEAF_SCHEMA}.{range}"))?;
         }
-        // Nobody gets to them but by way of the leaf: they are where they will stay.
+        // Subpartitions are reached only through the leaf, so they are created in their final schema.
         for subpart in level.attached() {
             Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
         }

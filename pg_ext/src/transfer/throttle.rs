@@ -1,31 +1,32 @@
-//! Keeping a copy to `shardman.move_rate`.
+//! Throttles a transfer to `shardman.move_rate`.
 
 use std::time::{Duration, Instant};
 
-use super::slots::sleep;
+use pg::wait;
+
 use crate::settings;
 
-/// One sleep at most, in milliseconds: a cancel need not wait longer.
-const LONGEST_SLEEP: u64 = 1000;
-/// A slow copy takes as many bytes at once as it may in a second, divided by this.
+/// The longest single sleep of a throttled transfer, and so the longest delay of a cancel.
+const TRANSFER_MAX_THROTTLE_DELAY: Duration = Duration::from_millis(1000);
+/// A throttled transfer reads each second's bytes in this many pieces.
 const PIECES_A_SECOND: u64 = 10;
 
-/// How fast a copy may be.
+/// The rate limit and the progress of one transfer.
 #[derive(Clone, Copy)]
 pub struct Pace {
-    /// Bytes a second; 0 for any number.
+    /// Bytes per second; 0 for no limit.
     rate: u64,
     began: Instant,
     bytes: u64,
 }
 
 impl Pace {
-    /// Of a copy that begins now.
+    /// Starts timing a transfer.
     pub fn begin() -> Pace {
         Pace { rate: settings::move_rate(), began: Instant::now(), bytes: 0 }
     }
 
-    /// How many bytes to take, of as many as there is room for.
+    /// How many bytes to read at once into a buffer of `room` bytes.
     pub fn at_once(&self, room: usize) -> usize {
         match self.rate {
             0 => room,
@@ -33,7 +34,7 @@ impl Pace {
         }
     }
 
-    /// Sleeps until so many more bytes are due.
+    /// Counts `bytes` as transferred, and sleeps until the rate allows them.
     pub fn keep(&mut self, bytes: u64) {
         self.bytes += bytes;
         if self.rate == 0 {
@@ -45,7 +46,7 @@ impl Pace {
             if left == 0 {
                 return;
             }
-            sleep(left.min(LONGEST_SLEEP) as i64);
+            wait::pause(Duration::from_millis(left).min(TRANSFER_MAX_THROTTLE_DELAY));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Bringing what has been received into the replicas.
+//! Applies the changes in a journal to the replicas.
 #![allow(unsafe_code)]
 
 use std::collections::hash_map::Entry;
@@ -17,49 +17,49 @@ use pgrx::prelude::*;
 use super::journal::{self, Journal};
 use super::local::{self, Held};
 use super::rows::Rows;
-use super::schema::wait_for_shape;
+use super::schema::wait_for_definition;
 use crate::catalog::{ActingAs, queries};
 use crate::partitions::lookup::{find, owner_of};
-use crate::transfer::{execute, mark_generated, set_up};
+use crate::transfer::{execute, mark_generated, set_apply_settings};
 
-/// Where decisions of distributed transactions are.
+/// The name of the table that holds the decisions of distributed transactions.
 const DECISIONS: &str = "commit_decision";
 
 /// Where changes of a relation go.
 #[derive(Clone, Copy)]
 struct Target {
     owner: pg_sys::Oid,
-    /// Earlier ones are in the copy already.
+    /// Changes before this position were included in the initial copy.
     since: Lsn,
     /// The replica that the relation belongs to; none for decisions.
     replica: Option<Held>,
 }
 
-/// How far the replicas of a node's partitions are.
+/// Applies the changes of one source node, and tracks how far it has come.
 pub struct Applier {
     source: NodeId,
-    /// The next piece.
+    /// The number of the next piece of the journal.
     next: u64,
-    /// The transaction that has brought those before it into the replicas.
+    /// The local transaction that has applied the last pieces.
     last_transaction: u64,
-    /// Pieces of transactions that are prepared over there.
+    /// The pieces of transactions that are prepared on the source, by gid.
     prepared: HashMap<String, Vec<u64>>,
-    /// By the names of the partitions.
+    /// The targets by partition name.
     targets: HashMap<String, Target>,
-    /// As they were described last, and with what is computed here.
+    /// Each relation as the source last described it, and with its generated columns marked.
     relations: HashMap<u32, (Relation, Relation)>,
-    /// Tables that are being written in the present transaction.
+    /// Tables that are being written in the current transaction.
     rows: HashMap<u32, Rows>,
-    /// Relations whose shape stays as it is in the present transaction.
-    steady: HashSet<u32>,
-    /// For tables without a primary key.
+    /// Relations whose definitions are locked in the current transaction.
+    locked: HashSet<u32>,
+    /// Converts changes to SQL for tables without a primary key.
     converter: ChangesAsSql,
     /// The replica to which a row is being written.
     writing: Option<Held>,
 }
 
 impl Applier {
-    /// Goes on where the last one was. In a transaction.
+    /// Resumes at the recorded position. Needs a transaction.
     pub fn begin(source: NodeId, journal: &Journal) -> Result<Applier, Report> {
         let (applied, xid) = {
             let _acting = ActingAs::owner_of_the_catalogs();
@@ -72,17 +72,17 @@ impl Applier {
         let mut applier = Applier {
             source,
             next: 1,
-            last_transaction: local::in_full(xid.unwrap_or_default() as u32),
+            last_transaction: local::full_xid(xid.unwrap_or_default() as u32),
             prepared: HashMap::new(),
             targets: HashMap::new(),
             relations: HashMap::new(),
             rows: HashMap::new(),
-            steady: HashSet::new(),
+            locked: HashSet::new(),
             converter: ChangesAsSql::within(REPLICA_SCHEMA),
             writing: None,
         };
         applier.next = journal.first();
-        // Of what is in the replicas, the transactions are of interest that are still prepared.
+        // Scan the applied pieces for transactions that are still prepared.
         let behind = applied.unwrap_or_default() as u64 + 1;
         if behind > journal.complete() {
             return Err(journal::damaged(format!(
@@ -92,35 +92,35 @@ impl Applier {
             )));
         }
         while applier.next < behind {
-            let Some(unit) = applier.unit(journal)? else { break };
-            applier.note_prepared(&unit);
+            let Some(unit) = applier.next_unit(journal)? else { break };
+            applier.track_prepared(&unit);
         }
         applier.next = applier.next.max(behind);
         Ok(applier)
     }
 
-    /// Whether something is to be done.
+    /// Whether the journal has complete units that have not been processed.
     pub fn has_work(&self, journal: &Journal) -> bool {
         self.next < journal.complete()
     }
 
-    /// Pieces before this one have been dealt with. They may belong to transactions that have not ended.
+    /// The first piece that has not been processed. Earlier ones may belong to transactions that are still prepared.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// The transaction of this node in which the last ones were.
+    /// The local transaction that has applied the last pieces.
     pub fn last_transaction(&self) -> u64 {
         self.last_transaction
     }
 
-    /// Pieces before this one are in the replicas.
+    /// The first piece that is still needed; all earlier ones are in the replicas.
     pub fn done(&self) -> u64 {
         self.prepared.values().flatten().copied().min().map_or(self.next, |it| it.min(self.next))
     }
 
-    /// Brings complete units into the replicas, until there are no more or `is_enough` says so. In a
-    /// transaction. What comes in the meantime is taken in `between`.
+    /// Applies complete units until none is left or `is_enough` returns true. `between` is called regularly to receive
+    /// further changes. Needs a transaction.
     pub fn apply(
         &mut self,
         journal: &mut Journal,
@@ -130,15 +130,17 @@ impl Applier {
         self.begin_transaction()?;
         self.lock_position()?;
         while self.has_work(journal) && !is_enough() {
-            let Some(unit) = self.unit(journal)? else { break };
-            match self.note_prepared(&unit) {
+            let Some(unit) = self.next_unit(journal)? else { break };
+            match self.track_prepared(&unit) {
                 Ended::Otherwise => {}
-                Ended::Committed { at, pieces } => self.change(journal, &pieces, at, between)?,
+                Ended::Committed { at, pieces } => {
+                    self.apply_transaction(journal, &pieces, at, between)?
+                }
             }
             between(journal)?;
         }
         self.rows.drain().for_each(|(_, rows)| rows.end());
-        // SAFETY: reads a variable of the backend, which writes below.
+        // SAFETY: a transaction is open, and may be assigned an id since it writes below.
         self.last_transaction = unsafe { pg_sys::GetTopFullTransactionId().value };
         queries::write(
             "INSERT INTO shardman.replica_source AS s (node_id, applied) VALUES ($1, $2)
@@ -172,7 +174,7 @@ impl Applier {
         self.writing
     }
 
-    /// Transactions that were prepared over there and have not ended.
+    /// The gids of the transactions that are still prepared on the source.
     pub fn prepared(&self) -> Vec<String> {
         self.prepared.keys().cloned().collect()
     }
@@ -182,7 +184,7 @@ impl Applier {
         self.prepared.keys().any(|gid| Gid::parse(gid).is_some())
     }
 
-    /// Ends one as its coordinator has. In a transaction.
+    /// Applies or discards a prepared transaction, as its coordinator has decided. Needs a transaction.
     pub fn end_prepared(
         &mut self,
         journal: &mut Journal,
@@ -192,14 +194,14 @@ impl Applier {
         let pieces = self.prepared.remove(gid).unwrap_or_default();
         if is_committed {
             self.begin_transaction()?;
-            self.change(journal, &pieces, Lsn(u64::MAX), &mut |_| Ok(()))?;
+            self.apply_transaction(journal, &pieces, Lsn(u64::MAX), &mut |_| Ok(()))?;
             self.rows.drain().for_each(|(_, rows)| rows.end());
         }
         Ok(())
     }
 
     /// The pieces of the next unit, and its first and last message.
-    fn unit(&mut self, journal: &Journal) -> Result<Option<Unit>, Report> {
+    fn next_unit(&mut self, journal: &Journal) -> Result<Option<Unit>, Report> {
         let (mut pieces, mut first) = (Vec::new(), None);
         while self.next < journal.complete() {
             let number = self.next;
@@ -219,7 +221,7 @@ impl Applier {
         Ok(None)
     }
 
-    fn note_prepared(&mut self, unit: &Unit) -> Ended {
+    fn track_prepared(&mut self, unit: &Unit) -> Ended {
         match (&unit.first, &unit.last) {
             (_, Change::Prepare { gid, .. }) => {
                 self.prepared.insert(gid.clone(), unit.pieces.clone());
@@ -240,8 +242,8 @@ impl Applier {
         }
     }
 
-    /// Makes the changes of a transaction that was committed at a position.
-    fn change(
+    /// Applies the changes of a transaction that was committed at position `at`.
+    fn apply_transaction(
         &mut self,
         journal: &mut Journal,
         pieces: &[u64],
@@ -292,8 +294,8 @@ impl Applier {
     }
 
     fn describe(&mut self, relation: Relation) -> Result<(), Report> {
-        if self.steady.insert(relation.id) {
-            wait_for_shape(&relation.name)?;
+        if self.locked.insert(relation.id) {
+            wait_for_definition(&relation.name)?;
         }
         let known = self.relations.get(&relation.id);
         if known.is_some_and(|(known, _)| *known == relation) {
@@ -336,7 +338,7 @@ impl Applier {
             }
         };
         let is_decision = relation.name == DECISIONS;
-        // Decisions that are older than the stream were brought by other means, if they are there.
+        // Decisions that are older than the stream may have been copied already.
         if is_decision && matches!(change, Change::Insert { new, .. } if rows.has(new)) {
             return Ok(());
         }
@@ -360,14 +362,13 @@ impl Applier {
         Ok(())
     }
 
-    /// Where rows go is looked up when that has changed.
+    /// Sets up a new transaction, and reloads the targets if the replicas have changed.
     fn begin_transaction(&mut self) -> Result<(), Report> {
-        // Keys that the source checks late are checked when all rows of a table are written, and not
-        // at COMMIT: that is no place for code of the table's owner. A change of the schema has
-        // tables for as long as it takes.
+        // Deferrable keys are checked when all rows of a table are written, because code of the table's owner must not
+        // run at COMMIT. Lock waits are limited, since a schema change may hold its locks for long.
         check_deferred();
         Spi::run("SET LOCAL lock_timeout = '300ms'")?;
-        self.steady.clear();
+        self.locked.clear();
         if !local::have_changed() && !self.targets.is_empty() {
             return Ok(());
         }
@@ -385,7 +386,7 @@ impl Applier {
         }
         let owner = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
         self.targets.insert(DECISIONS.into(), Target { owner, since: Lsn(0), replica: None });
-        set_up(REPLICA_SCHEMA, &leaves, false)
+        set_apply_settings(REPLICA_SCHEMA, &leaves, false)
     }
 }
 

@@ -1,16 +1,15 @@
-//! Before replicas follow a change of their tables: they get all rows that were written in the old
-//! shape. Those that cannot are dropped, and made anew.
-#![allow(unsafe_code)]
+//! Drains the streams before a schema change, so that replicas have all rows that were written under the old
+//! definition. Replicas that cannot get them are dropped and rebuilt.
 
 use std::collections::BTreeSet;
 
 use cluster::ddl::DroppedReplicas;
 use cluster::{NodeId, PartitionNumber, TableId};
 use fdw::session::{Call, Everywhere};
-use pg::{OrRaise, Report, compat};
+use pg::{OrRaise, Report, compat, locks, rows};
 use pgrx::prelude::*;
 
-use super::publisher::{holders_of, late_holders};
+use super::publisher::{lagging_replica_nodes, replica_nodes_of};
 use super::reconciler::may_have_replicas;
 use super::sql::{before_change, drop_for_change};
 use crate::catalog::{find_catalog, queries, registry};
@@ -19,8 +18,8 @@ use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
 use crate::rpc::peers;
 use crate::schema_change;
 
-/// Before a change of a table that its replicas are to follow. The transaction changes the schema, and
-/// keeps writers off the parent on all nodes. False if there are none that could.
+/// Drains the streams of a table before a change that its replicas are to follow. Returns false if no replica can. The
+/// current transaction must hold the DDL lock, and block writers of the parent on all nodes.
 pub fn settle(rel: pg_sys::Oid) -> Result<bool, Report> {
     let registry = registry()?;
     let Some(table) = registry.table_of(rel) else { return Ok(false) };
@@ -32,7 +31,9 @@ pub fn settle(rel: pg_sys::Oid) -> Result<bool, Report> {
     let call = Call::new("SELECT shardman.settle_replicas($1)").text(&table.table_id.to_string());
     let asked = peers::allowing_ddl(|| Everywhere::open(&present)?.call(call, false))?;
     let mut late: BTreeSet<_> = settle_here(table.table_id)?.into_iter().collect();
-    late.extend(asked.answers()?.iter().filter_map(|node| node.parse().ok()).map(NodeId));
+    for node in asked.answers()? {
+        late.insert(NodeId(rows::parse(&node)?));
+    }
     let group = table.group_id;
     for node in late {
         drop_for_change(DroppedReplicas { group, partition: None, node: Some(node) })?;
@@ -55,10 +56,8 @@ pub fn settle_group(group: TableId) -> Result<bool, Report> {
         "SELECT pnum, destination FROM shardman.move WHERE stays AND group_id OPERATOR(pg_catalog.=) $1",
         &[(group.0 as i64).into()],
     )?;
-    let being_made = being_made.iter().filter_map(|row| {
-        let (partition, node) = (row[0].as_ref()?.parse().ok()?, row[1].as_ref()?.parse().ok()?);
-        Some((Some(PartitionNumber(partition)), NodeId(node)))
-    });
+    let being_made = rows::parse_all::<(u16, u32)>(&being_made)?.into_iter();
+    let being_made = being_made.map(|(number, node)| (Some(PartitionNumber(number)), NodeId(node)));
     for (partition, node) in being_made.chain(missing.into_iter().map(|node| (None, node))) {
         drop_for_change(DroppedReplicas { group, partition, node: Some(node) })?;
     }
@@ -74,19 +73,21 @@ fn settle_replicas(table: i64) -> SetOfIterator<'static, i32> {
     SetOfIterator::new(late.or_raise().into_iter().map(|node| node.0 as i32))
 }
 
-/// Has the holders of replicas of this node's partitions receive all that was written there. Returns
-/// those that lack something.
+/// Waits until the replica nodes have all changes of the table's local partitions. Returns those that lack some.
 fn settle_here(table: TableId) -> Result<Vec<NodeId>, Report> {
-    let (mut holders, mut is_written) = (Vec::new(), false);
+    let (mut replica_nodes, mut is_written) = (Vec::new(), false);
     for leaf in leaves_here(table)? {
         // Waits for transactions that are prepared.
-        // SAFETY: a guarded call that answers to cancel; any OID can be locked.
-        unsafe { pg_sys::LockRelationOid(leaf.oid, pg_sys::ShareLock as i32) };
-        holders.extend(holders_of(&leaf.name)?);
+        locks::lock_relation(leaf.oid, pg_sys::ShareLock);
+        replica_nodes.extend(replica_nodes_of(&leaf.name)?);
         is_written |= compat::is_written_by_transaction(leaf.oid);
     }
-    holders.sort_unstable();
-    holders.dedup();
-    // What this transaction has written is sent at its end, in a shape that is gone then.
-    if is_written || holders.is_empty() { Ok(holders) } else { late_holders(&holders) }
+    replica_nodes.sort_unstable();
+    replica_nodes.dedup();
+    // This transaction's own writes are sent at its end, when the definition that they were made under is gone.
+    if is_written || replica_nodes.is_empty() {
+        Ok(replica_nodes)
+    } else {
+        lagging_replica_nodes(&replica_nodes)
+    }
 }

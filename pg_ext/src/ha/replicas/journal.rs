@@ -1,7 +1,6 @@
-//! What has been received and is not in the replicas yet, in a folder of its own.
+//! The journal: a directory with the changes that have been received from a node but not yet applied.
 //!
-//! The node that has sent it goes on when it is on disk here, and need not wait for locks that
-//! a session has on a replica.
+//! The source's commits wait only until the journal is flushed, and so not for locks on the replicas.
 
 use std::io::{Error, ErrorKind};
 use std::path::PathBuf;
@@ -15,12 +14,12 @@ use pgrx::prelude::*;
 use crate::node::identity::folder;
 use crate::node::origin::origin;
 
-/// The open one. No other process has it.
+/// An open journal, which no other process can open meanwhile.
 pub struct Journal(journal::Journal);
 
 impl Journal {
-    /// Opens what was received of a node. What another server has received, which this one is a
-    /// copy of, is dropped. Fails with `DATA_CORRUPTED` if confirmed changes are missing.
+    /// Opens the journal of `source`. It is emptied if it was written by a server from which this one was restored.
+    /// Fails with `DATA_CORRUPTED` if confirmed changes are missing.
     pub fn open(source: NodeId) -> Result<Journal, Report> {
         match journal::Journal::open(&path(source), &origin().map_err(failed)?) {
             Ok(journal) => Ok(Journal(journal)),
@@ -37,7 +36,7 @@ impl Journal {
         self.0.is_new()
     }
 
-    /// Up to where all changes have been received.
+    /// The position up to which all changes have been received.
     pub fn received(&self) -> Lsn {
         Lsn(self.0.mark())
     }
@@ -47,7 +46,7 @@ impl Journal {
         self.0.first()
     }
 
-    /// Pieces that belong to complete units have smaller numbers.
+    /// The number that follows the last piece of the last complete unit.
     pub fn complete(&self) -> u64 {
         self.0.complete()
     }
@@ -67,18 +66,18 @@ impl Journal {
         }
     }
 
-    /// Pieces before this one are not needed any more.
+    /// Discards the pieces before `number`.
     pub fn forget_before(&mut self, number: u64) -> Result<(), Report> {
         self.0.forget_before(number).map_err(failed)
     }
 }
 
-/// Whether something was received of a node.
-pub fn is_there(source: NodeId) -> bool {
+/// Whether there is a journal for `source`.
+pub fn exists(source: NodeId) -> bool {
     path(source).exists()
 }
 
-/// Takes away what was received of a node, unless a process has it.
+/// Removes the journal of `source`, unless a process has it open.
 pub fn remove(source: NodeId) -> Result<(), Report> {
     journal::Journal::remove(&path(source)).map_err(failed)
 }

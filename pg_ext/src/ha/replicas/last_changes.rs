@@ -1,6 +1,6 @@
-//! The last changes of a node that is lost.
+//! Applies the last changes of a node before its replicas are promoted.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::metadata::Metadata;
 use cluster::txn::{Gid, Incarnation};
@@ -15,13 +15,13 @@ use crate::catalog::{ActingAs, registry};
 use crate::node::log_client::confirmed_metadata;
 use crate::txn::recovery::{decided_elsewhere, mark_finishing, record_outcome};
 
-/// For the worker that receives changes to end.
-const ENDS_WITHIN: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(20);
+/// How long a promotion waits for the terminated replica worker to release its journal.
+const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of a promotion's attempts to open a journal that is in use.
+const JOURNAL_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Applies everything that was received of a node, and returns which replicas are complete. `lost_life`
-/// is the incarnation in which the source has failed, or 0 for a planned switchover. After a failure its
-/// transactions are resolved, too.
+/// Applies everything that was received from `source`, and returns the complete replicas. `lost_incarnation` is the one
+/// in which the source failed, or 0 for a planned switchover. After a failure its transactions are resolved, too.
 #[pg_extern(sql = false)]
 fn finish_replicas(source: i32, lost_incarnation: i64) -> String {
     let lost = (lost_incarnation != 0).then_some(Incarnation(lost_incarnation as u64));
@@ -61,9 +61,9 @@ fn finish(
         let incarnation =
             metadata.failover_outcome(source).map_or(incarnation, |outcome| outcome.incarnation);
         record_outcome(&metadata, source, incarnation)?;
-        if !has_ended(source, incarnation.0 as i64)? {
+        if !is_resolved(source, incarnation.0 as i64)? {
             end_prepared(source, &mut applier, &mut journal)?;
-            note_end(source, incarnation.0 as i64)?;
+            record_resolved(source, incarnation.0 as i64)?;
         }
     }
     Ok(held)
@@ -84,8 +84,7 @@ fn fenced(source: NodeId) -> Result<Metadata, Report> {
     .hint("This is tried again while the node is down."))
 }
 
-/// What is still prepared over there ends as its coordinator has decided, and so does what the node
-/// itself has coordinated.
+/// Resolves the transactions that are still prepared on `source`, including those that it has coordinated itself.
 fn end_prepared(
     source: NodeId,
     applier: &mut Applier,
@@ -94,7 +93,7 @@ fn end_prepared(
     for text in applier.prepared() {
         let is_committed = match Gid::parse(&text) {
             Some(gid) => decided_elsewhere(&gid, source)?.ok_or_else(|| undecided(&text))?,
-            // Not of the cluster: nobody can say.
+            // The cluster did not prepare this transaction, so no node knows its outcome.
             None => false,
         };
         applier.end_prepared(journal, &text, is_committed)?;
@@ -102,18 +101,18 @@ fn end_prepared(
     Ok(())
 }
 
-/// Whether an earlier attempt has ended all transactions of the node's life.
-fn has_ended(source: NodeId, lost_incarnation: i64) -> Result<bool, Report> {
+/// Whether an earlier attempt has resolved all transactions of the failed incarnation.
+fn is_resolved(source: NodeId, lost_incarnation: i64) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let has_ended = Spi::get_one_with_args::<bool>(
+    let is_resolved = Spi::get_one_with_args::<bool>(
         "SELECT EXISTS (SELECT FROM shardman.replica_source
                         WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.=) $2)",
         &[(source.0 as i32).into(), lost_incarnation.into()],
     )?;
-    Ok(has_ended == Some(true))
+    Ok(is_resolved == Some(true))
 }
 
-fn note_end(source: NodeId, lost_incarnation: i64) -> Result<(), Report> {
+fn record_resolved(source: NodeId, lost_incarnation: i64) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "UPDATE shardman.replica_source SET lost_life = $2 WHERE node_id OPERATOR(pg_catalog.=) $1",
@@ -123,18 +122,10 @@ fn note_end(source: NodeId, lost_incarnation: i64) -> Result<(), Report> {
 
 /// Waits for the worker that has the journal open to end.
 fn open_journal(source: NodeId) -> Result<Journal, Report> {
-    let begun = Instant::now();
-    loop {
-        match Journal::open(source) {
-            Err(report)
-                if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE
-                    && begun.elapsed() < ENDS_WITHIN =>
-            {
-                wait::pause(PAUSE);
-            }
-            other => return other,
-        }
-    }
+    let is_in_use = |report: &Report| report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE;
+    wait::retry(JOURNAL_RELEASE_TIMEOUT, JOURNAL_RELEASE_POLL_INTERVAL, is_in_use, || {
+        Journal::open(source)
+    })
 }
 
 fn undecided(gid: &str) -> Report {

@@ -17,18 +17,20 @@ use crate::node::worker::{LastError, end_orphans, has_ended};
 use crate::settings;
 use crate::txn::recovery::Unblocker;
 
-/// Between two looks at what replicas there are.
-const LOOK: Duration = Duration::from_millis(500);
-/// Between two looks at tables of replicas that are none any more.
-const SWEPT_EVERY: Duration = Duration::from_secs(10);
+/// Interval of the checks whether each source of local replicas has a worker.
+const REPLICA_LAUNCHER_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which tables of former replicas and idle streams are dropped.
+const REPLICA_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// How long an idle replica stream without partitions is kept, since one may be about to be added.
+const EMPTY_STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What one look leaves to the next.
+/// The replica workers of this node, and the times of the last checks.
 #[derive(Default)]
 pub struct Launcher {
     workers: HashMap<NodeId, DynamicBackgroundWorker>,
-    looked: Option<Instant>,
+    last_check: Option<Instant>,
     swept: Option<Instant>,
-    /// Since when nobody receives from a stream of this node.
+    /// The time since which each stream of this node has had no receiver.
     idle: HashMap<String, Instant>,
     unblocker: Unblocker,
     last_error: LastError,
@@ -37,17 +39,20 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// Without workers of a launcher that was lost.
+    /// Creates a launcher, and terminates the workers that an earlier one has left.
     pub fn begin() -> Launcher {
         end_orphans(receiver::TYPE);
         Launcher::default()
     }
 
-    /// Does what is due, and says when something may be due again.
+    /// Runs the checks that are due, and returns the time until the next call.
     pub fn look_after(&mut self) -> Duration {
-        if self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
-            self.looked = Some(Instant::now());
-            let done = self.look();
+        if self
+            .last_check
+            .is_none_or(|last_check| last_check.elapsed() >= REPLICA_LAUNCHER_INTERVAL)
+        {
+            self.last_check = Some(Instant::now());
+            let done = self.check_workers();
             self.last_error.note("could not look after replicas", done);
         }
         let due = catching_errors(|| match my_identity_if_any()? {
@@ -55,22 +60,22 @@ impl Launcher {
             None => Ok(None),
         });
         let due = self.error_of_unblocking.note("could not look after failovers", due);
-        due.flatten().unwrap_or(LOOK)
+        due.flatten().unwrap_or(REPLICA_LAUNCHER_INTERVAL)
     }
 
-    fn look(&mut self) -> Result<(), Report> {
+    fn check_workers(&mut self) -> Result<(), Report> {
         let is_member = my_identity_if_any()?.is_some();
         let (sources, others) =
             if is_member { in_transaction(sources)? } else { Default::default() };
         self.workers.retain(|_, worker| !has_ended(worker));
         for other in others {
-            if !self.workers.contains_key(&other) && journal::is_there(other) {
+            if !self.workers.contains_key(&other) && journal::exists(other) {
                 // In this order: a journal that is gone while something of it was applied is a loss.
                 in_transaction(|| local::reset_position(other))?;
                 journal::remove(other)?;
             }
         }
-        // A copy of this server would take changes out of the original's slots.
+        // A restored server would consume changes from the original's slots.
         for source in sources.into_iter().filter(|_| serving::is_confirmed()) {
             if self.workers.contains_key(&source) {
                 continue;
@@ -85,7 +90,7 @@ impl Launcher {
                 }
             }
         }
-        if self.swept.is_none_or(|swept| swept.elapsed() >= SWEPT_EVERY) {
+        if self.swept.is_none_or(|swept| swept.elapsed() >= REPLICA_SWEEP_INTERVAL) {
             self.swept = Some(Instant::now());
             let swept = in_transaction(local::sweep);
             self.error_of_sweeping.note("could not drop tables of former replicas", swept);
@@ -94,14 +99,14 @@ impl Launcher {
         Ok(())
     }
 
-    /// Changes are not kept for ever: those that nobody wants, and those for a node that is gone, whose
-    /// replicas are made anew.
+    /// Drops the streams that have had no receiver for too long. The replicas that depended on them are rebuilt.
     fn close_idle_streams(&mut self) -> Result<(), Report> {
         let idle = in_transaction(publisher::idle)?;
         self.idle.retain(|name, _| idle.iter().any(|(it, _)| it == name));
         for (name, brings_rows) in idle {
             let since = self.idle.entry(name.clone()).or_insert_with(Instant::now).elapsed();
-            let timeout = if brings_rows { settings::replica_timeout() } else { LET_BE_FOR };
+            let timeout =
+                if brings_rows { settings::replica_timeout() } else { EMPTY_STREAM_TIMEOUT };
             if since > timeout {
                 log!("shardman: nobody receives changes by \"{name}\": they are not kept any more");
                 in_transaction(|| publisher::close(&name))?;
@@ -110,9 +115,6 @@ impl Launcher {
         Ok(())
     }
 }
-
-/// A stream that brings nothing may be about to bring something.
-const LET_BE_FOR: Duration = Duration::from_secs(30);
 
 /// Active nodes whose partitions have replicas here, and nodes that have none here.
 fn sources() -> Result<(BTreeSet<NodeId>, Vec<NodeId>), Report> {

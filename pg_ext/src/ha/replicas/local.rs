@@ -1,7 +1,6 @@
 //! Replicas that are on this node.
 #![allow(unsafe_code)]
 
-use pg::syscache;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -9,7 +8,8 @@ use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
 use cluster::sharding::{LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
 use cluster::{NodeId, PartitionNumber, TableId, identifier};
-use pg::Report;
+use pg::rows::{self, Required};
+use pg::{Report, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
@@ -19,27 +19,29 @@ use crate::catalog::replica_levels::are_possible;
 use crate::catalog::{ActingAs, find_catalog, forget_registry, queries, registry};
 use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
 
-/// A partition of every table of a colocation group.
+/// A replica on this node, which covers one partition of every table of a colocation group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
     pub group: TableId,
     pub partition: PartitionNumber,
-    /// The node that writes it.
+    /// The node that has the partition itself.
     pub source: NodeId,
-    /// Changes from here on are not in the copy that it began as.
+    /// The position from which on changes are missing from the initial copy.
     pub since: Lsn,
     /// Whether the source has said that it sends all changes.
     pub is_complete: bool,
-    /// The transaction of this node that has made it so.
+    /// The local transaction that last changed the replica's catalogue row.
     pub changed_by: u64,
 }
 
 static HAVE_CHANGED: AtomicBool = AtomicBool::new(true);
+/// The OID of `shardman.held_replica`, once it has been read.
+static SOURCE: AtomicU32 = AtomicU32::new(0);
 
-/// Has this process hear of changes.
+/// Registers the invalidation callback on which [`have_changed`] depends.
 pub fn watch() {
     static WATCHES: Once = Once::new();
-    // SAFETY: a plain function that raises nothing.
+    // SAFETY: the callback only uses atomics, and raises no error.
     WATCHES.call_once(|| unsafe {
         pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0));
     });
@@ -52,34 +54,31 @@ unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sy
     }
 }
 
-/// OID of the catalogue, once it was looked at.
-static SOURCE: AtomicU32 = AtomicU32::new(0);
-
-/// Whether there may be others than at the last question.
+/// Whether the replicas may have changed since the last call.
 pub fn have_changed() -> bool {
     HAVE_CHANGED.swap(false, Ordering::Relaxed)
 }
 
-/// The answer to the last question was not made use of.
-pub fn note_missed() {
+/// Makes the next [`have_changed`] return true, after a reload has failed.
+pub fn mark_stale() {
     HAVE_CHANGED.store(true, Ordering::Relaxed);
 }
 
-/// Tells the processes that watch, also of other owners.
+/// Notifies the processes that [`watch`] of a change of the replicas or their owners.
 pub fn note_change() {
     if let Some(source) = find_catalog(c"held_replica") {
         syscache::invalidate_relation(source);
     }
 }
 
-/// The transaction of this node that has an id now, with the id's epoch.
-pub fn in_full(xid: u32) -> u64 {
-    // SAFETY: reads shared memory.
+/// Extends a recent transaction id of this node with its epoch.
+pub fn full_xid(xid: u32) -> u64 {
+    // SAFETY: the function reads shared memory under PostgreSQL's own lock.
     let next = unsafe { pg_sys::ReadNextFullTransactionId().value };
     next - u64::from((next as u32).wrapping_sub(xid))
 }
 
-/// All of them.
+/// All replicas on this node.
 pub fn all() -> Result<Vec<Held>, Report> {
     let Some(source) = find_catalog(c"held_replica") else { return Ok(Vec::new()) };
     SOURCE.store(source.to_u32(), Ordering::Relaxed);
@@ -88,25 +87,25 @@ pub fn all() -> Result<Vec<Held>, Report> {
         "SELECT group_id, pnum, source, since, is_complete, xmin FROM shardman.held_replica",
         &[],
     )?;
-    let held = rows.iter().map(|row| {
-        let text = |at: usize| row[at].as_deref().unwrap_or_default();
-        Held {
-            group: TableId(text(0).parse().unwrap_or_default()),
-            partition: PartitionNumber(text(1).parse().unwrap_or_default()),
-            source: NodeId(text(2).parse().unwrap_or_default()),
-            since: text(3).parse().unwrap_or_default(),
-            is_complete: text(4) == "t",
-            changed_by: in_full(text(5).parse().unwrap_or_default()),
-        }
+    let rows = rows::parse_all::<(u64, u16, u32, String, bool, u32)>(&rows)?;
+    let held = rows.into_iter().map(|(group, partition, source, since, is_complete, xmin)| {
+        Ok(Held {
+            group: TableId(group),
+            partition: PartitionNumber(partition),
+            source: NodeId(source),
+            since: since.parse().ok().required("the start position of a replica")?,
+            is_complete,
+            changed_by: full_xid(xmin),
+        })
     });
-    Ok(held.collect())
+    held.collect()
 }
 
 /// Makes the copies of a partition, which have everything before `since`, its replica.
 pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let is_wanted = Spi::get_one_with_args::<bool>(
-        // A change of the schema may be about to take it away.
+        // A schema change may be about to delete the row.
         "SELECT EXISTS (SELECT FROM (
              SELECT FROM shardman.move
              WHERE group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2
@@ -147,11 +146,11 @@ pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
     )?)
 }
 
-/// The source sends all changes from now on. These are its decisions, as JSON.
+/// Records that the source now streams all changes of the replica, and stores its commit `decisions`, given as JSON.
 pub fn complete(relocation: &Relocation, decisions: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     note_change();
-    // The stream may be bringing the same.
+    // The stream may be inserting the same decisions.
     Spi::run("LOCK TABLE shardman_replica.commit_decision IN SHARE ROW EXCLUSIVE MODE")?;
     Spi::run_with_args(
         "INSERT INTO shardman_replica.commit_decision
@@ -171,8 +170,8 @@ pub fn complete(relocation: &Relocation, decisions: &str) -> Result<(), Report> 
     )?)
 }
 
-/// Has jobs begin anew that make replicas of these partitions: the tables change.
-pub fn end_making(dropped: &DroppedReplicas) -> Result<(), Report> {
+/// Restarts the jobs that are building these replicas, by deleting their registrations.
+pub fn restart_builds(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "DELETE FROM shardman.move
@@ -192,8 +191,8 @@ pub fn arguments(dropped: &DroppedReplicas) -> [DatumWithOid<'static>; 3] {
     ]
 }
 
-/// Replicas are none any more, and their tables go: types and roles that they need may be about to.
-pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
+/// Drops replicas with their tables at once, since types and roles that these depend on may be dropped next.
+pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
     let is_dropped = |held: &&Held| {
@@ -220,21 +219,21 @@ pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
 }
 
 /// Drops the replicas of a node that lack a table, or whose changes the node no longer publishes.
-pub fn let_go_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
+pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
     let is_whole =
         |leaf: &Leaf| sent.contains(&leaf.name) && find(REPLICA_SCHEMA, &leaf.name).is_some();
     for held in all()?.iter().filter(|held| held.source == source && held.is_complete) {
         if !tables_of(held)?.iter().all(is_whole) {
             let (group, partition) = (held.group, Some(held.partition));
-            let_go(&DroppedReplicas { group, partition, node: None })?;
+            drop_replicas(&DroppedReplicas { group, partition, node: None })?;
         }
     }
     Ok(())
 }
 
-/// Replicas of a node's partitions are none any more: changes are missing. Their tables go later, and
-/// what is received counts anew.
-pub fn let_go_all_of(source: NodeId) -> Result<(), Report> {
+/// Unregisters all replicas of `source`, which have missed changes, and resets its position. [`sweep`] drops the
+/// tables.
+pub fn unregister_all_of(source: NodeId) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Spi::run_with_args(
         "DELETE FROM shardman_replica.commit_decision WHERE coordinator OPERATOR(pg_catalog.=) $1",
@@ -248,8 +247,7 @@ pub fn let_go_all_of(source: NodeId) -> Result<(), Report> {
     reset_position(source)
 }
 
-/// What is received of a node is about to begin with the first piece. What it has decided is not
-/// known here any more.
+/// Resets the applied position for a new journal of `source`, and forgets that its transactions were resolved.
 pub fn reset_position(source: NodeId) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
@@ -272,7 +270,7 @@ pub fn has_returned_from_failover(source: NodeId) -> Result<bool, Report> {
     Ok(found.is_some())
 }
 
-/// Whether something that was received of a node is in replicas.
+/// Whether any change of `source` has been applied.
 pub fn has_applied(source: NodeId) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let has_applied = Spi::get_one_with_args::<bool>(
@@ -283,7 +281,7 @@ pub fn has_applied(source: NodeId) -> Result<bool, Report> {
     Ok(has_applied == Some(true))
 }
 
-/// Drops everything that this server has as a member of a cluster.
+/// Drops all replicas and their catalogue rows when this server leaves its cluster.
 pub fn drop_all() -> Result<(), Report> {
     if !are_possible() {
         return Ok(());
@@ -304,15 +302,14 @@ pub fn drop_all() -> Result<(), Report> {
     Ok(())
 }
 
-/// Drops tables of replicas that are none any more, if nobody uses them.
+/// Drops the tables of former replicas, unless they are in use.
 pub fn sweep() -> Result<(), Report> {
-    const TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
     if !are_possible() {
         return Ok(());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run(TIMEOUT)?;
-    // No replica begins between the two looks.
+    Spi::run("SET LOCAL lock_timeout = '100ms'")?;
+    // No replica can be added between the two reads below.
     Spi::run("LOCK TABLE shardman.held_replica IN SHARE ROW EXCLUSIVE MODE")?;
     let held = all()?;
     let names = Spi::get_one_with_args::<Vec<String>>(

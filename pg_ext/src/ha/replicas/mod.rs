@@ -1,14 +1,12 @@
-//! Replicas of partitions: other nodes have the same rows, and go on with them when the node that
-//! writes the partition is lost.
+//! Replicas of partitions: other nodes keep the same rows, and are promoted when the partition's node fails.
 //!
-//! That node publishes the partition's changes (`publishing`) and has PostgreSQL wait with each
-//! commit until the *holders* of its replicas have them (`crate::standby`). A worker of each holder
-//! (`receiver`) brings them to disk first (`journal`) and into the tables of schema
-//! `shardman_replica` then (`applying`). `crate::moving` makes new replicas. When a node is down a
-//! job has its partitions go on from theirs, with the last changes in them (`finishing`); what is
-//! missing is made anew (`keeping`). Statements may read a replica on their own node (`reading`), as long
-//! as the partition's node waits for that one with each commit (`leases`). Before a table changes its replicas get
-//! all its rows (`settling`), and then change with it (`following`).
+//! That node, the *source*, publishes the partition's changes (`publisher`), and its commits wait until the *replica
+//! nodes* have them (`crate::ha::standby`). A worker on each replica node (`receiver`) flushes them to disk (`journal`)
+//! and then applies them to the tables in schema `shardman_replica` (`applier`). `crate::operations::moves` builds new
+//! replicas. When a node is down, a failover job has its last changes applied (`last_changes`) and promotes its
+//! replicas; missing ones are rebuilt (`reconciler`). Statements may read a local replica (`reads`) as long as the
+//! source's commits wait for it (`leases`). Before a table's definition changes, its replicas get all its rows
+//! (`drain`), and then change with it (`schema`).
 
 mod applier;
 mod drain;
@@ -34,21 +32,21 @@ use cluster::rebalance::Relocation;
 use pg::Report;
 
 use crate::catalog::replica_levels;
-use crate::node::identity::my_identity;
+use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::origin::timeline;
 
 pub use drain::{settle, settle_group};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch_lease};
 pub use local::{adopt, complete, drop_all, note_change};
-pub use prepared::at_transaction as check_prepare;
+pub use prepared::check_prepare;
 pub use progress::{PROGRESS, are_received};
 pub use publisher::{
-    add, decisions, hold, holder_of, holders_of, keep_changes, late_holders, name_of, publish,
-    streams, wait_for_holders,
+    add, create_stream_slot, decisions, hold, lagging_replica_nodes, name_of, publish,
+    replica_node_of, replica_nodes_of, streams, wait_for_replica_nodes,
 };
 pub use reads::replicas;
-pub use reconciler::{Reconciler, want};
+pub use reconciler::{Reconciler, set_wanted_count};
 pub use schema::{
     Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
     wait_until_applied,
@@ -68,14 +66,14 @@ pub fn is_held(relocation: &Relocation) -> Result<bool, Report> {
     }))
 }
 
-/// Replicas are none any more, on this node or of what it writes, and none are being made.
-pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
+/// This node's part in dropping replicas: stops their builds, drops the local ones, and stops publishing to the others.
+pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
     if !replica_levels::are_possible() {
         return Ok(());
     }
-    local::end_making(dropped)?;
-    if dropped.node.is_none_or(|node| my_identity().is_ok_and(|me| me.node_id == node)) {
-        local::let_go(dropped)?;
+    local::restart_builds(dropped)?;
+    if dropped.node.is_none() || dropped.node == my_identity_if_any()?.map(|me| me.node_id) {
+        local::drop_replicas(dropped)?;
     }
-    publisher::let_go(dropped)
+    publisher::drop_replicas(dropped)
 }

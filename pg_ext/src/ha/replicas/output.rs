@@ -1,14 +1,14 @@
 //! The output plugin of the slots for replicas: PostgreSQL's `pgoutput`, with many messages in one.
 //!
-//! A walsender sends each message by itself, which costs more than to decode a row, here and over
-//! there. So messages are kept until there are many, or the last one of their transaction. No longer: the
-//! position that a walsender tells between transactions means that all before it is sent.
+//! A walsender sends each message separately, which costs both ends more than decoding a row. So messages are buffered
+//! until there are many or their transaction ends. They cannot be kept longer: the position that a walsender reports
+//! between transactions means that everything before it has been sent.
 #![allow(unsafe_code)]
 
-use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use cluster::rebalance::ends_unit;
+use pg::guc::read_setting;
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{
     LogicalDecodeStartupCB, LogicalDecodingContext, LogicalOutputPluginWriterWrite,
@@ -16,27 +16,22 @@ use pgrx::pg_sys::{
 };
 use pgrx::prelude::*;
 
-/// As slots name it: the extension's library.
+/// The plugin's name, which is that of the extension's library.
 pub const PLUGIN: &str = "shardman";
-/// Messages are sent when there are so many bytes.
-const TOGETHER: usize = 64 * 1024;
+/// Buffered messages are sent when they reach this size.
+const BATCH_BYTES: usize = 64 * 1024;
 
 /// The plugin for a new slot: this one, if the server allows it.
 pub fn plugin() -> &'static str {
-    // SAFETY: guarded; a copy of the value, or null where there is no such setting.
-    let allowed = unsafe {
-        let setting = c"output_plugin_libraries".as_ptr();
-        let allowed = pg_sys::GetConfigOption(setting, true, false);
-        (!allowed.is_null()).then(|| CStr::from_ptr(allowed).to_string_lossy())
-    };
+    let allowed = read_setting(c"output_plugin_libraries");
     let is_own = |name: &str| name.trim().trim_matches('"') == PLUGIN;
-    match allowed.is_none_or(|allowed| allowed.split(',').any(is_own)) {
+    match allowed.is_none_or(|(_, allowed)| allowed.split(',').any(is_own)) {
         true => PLUGIN,
         false => "pgoutput",
     }
 }
 
-/// What `pgoutput` and the walsender do, for the one slot that a process reads.
+/// The original callbacks of `pgoutput` and the walsender, for the one slot that a process reads.
 struct Plain {
     start_up: LogicalDecodeStartupCB,
     prepare: LogicalOutputPluginWriterWrite,
@@ -44,9 +39,9 @@ struct Plain {
 }
 
 static mut PLAIN: Plain = Plain { start_up: None, prepare: None, write: None };
-/// Whether messages are kept.
+/// Whether the output buffer holds unsent messages.
 static mut ARE_KEPT: bool = false;
-/// Where the present message begins, with its length.
+/// The offset of the current message's length in the output buffer.
 static mut BEGINS_AT: usize = 0;
 
 /// PostgreSQL looks for this name in the library of an output plugin.
@@ -54,8 +49,7 @@ static mut BEGINS_AT: usize = 0;
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn _PG_output_plugin_init(callbacks: *mut OutputPluginCallbacks) {
-    // SAFETY: guarded; the module comes with every server, and its function has this type. The
-    // process has one thread.
+    // SAFETY: `pgoutput` comes with every server, and its function has this type. The process has one thread.
     unsafe {
         let function = pg_sys::load_external_function(
             c"pgoutput".as_ptr(),
@@ -65,7 +59,7 @@ pub unsafe extern "C-unwind" fn _PG_output_plugin_init(callbacks: *mut OutputPlu
         );
         let function: pg_sys::LogicalOutputPluginInit = std::mem::transmute(function);
         pg_guard_ffi_boundary(|| function.unwrap_unchecked()(callbacks));
-        // Functions of SQL get what PostgreSQL's plugin says.
+        // The SQL functions for decoding get the unchanged output of `pgoutput`.
         if pg_sys::am_walsender {
             PLAIN.start_up = (*callbacks).startup_cb;
             (*callbacks).startup_cb = Some(start_up);
@@ -79,7 +73,7 @@ unsafe extern "C-unwind" fn start_up(
     options: *mut pg_sys::OutputPluginOptions,
     is_new: bool,
 ) {
-    // SAFETY: `pgoutput` has one; the context is being made. The process has one thread.
+    // SAFETY: `pgoutput` has a startup callback, and PostgreSQL passes a valid context. The process has one thread.
     unsafe {
         pg_guard_ffi_boundary(|| PLAIN.start_up.unwrap_unchecked()(context, options, is_new));
         (PLAIN.prepare, PLAIN.write) = ((*context).prepare_write, (*context).write);
@@ -89,7 +83,7 @@ unsafe extern "C-unwind" fn start_up(
     }
 }
 
-/// Begins a message behind those that are kept.
+/// Begins a message after the buffered ones.
 #[pg_guard]
 unsafe extern "C-unwind" fn prepare(
     context: *mut LogicalDecodingContext,
@@ -97,7 +91,7 @@ unsafe extern "C-unwind" fn prepare(
     xid: TransactionId,
     is_last: bool,
 ) {
-    // SAFETY: a walsender has such a function. The process has one thread.
+    // SAFETY: a walsender always sets `prepare_write`, which `start_up` has saved. The process has one thread.
     unsafe {
         if !ARE_KEPT {
             pg_guard_ffi_boundary(|| PLAIN.prepare.unwrap_unchecked()(context, at, xid, is_last));
@@ -108,7 +102,7 @@ unsafe extern "C-unwind" fn prepare(
     }
 }
 
-/// Ends a message, and sends all that are kept if it is time.
+/// Ends a message, and sends the buffer if it is full or the transaction ends.
 #[pg_guard]
 unsafe extern "C-unwind" fn write(
     context: *mut LogicalDecodingContext,
@@ -122,7 +116,7 @@ unsafe extern "C-unwind" fn write(
         let all = std::slice::from_raw_parts_mut((*out).data.cast::<u8>(), (*out).len as usize);
         let (length, message) = all[BEGINS_AT..].split_at_mut(4);
         length.copy_from_slice(&(message.len() as u32).to_be_bytes());
-        if ends_unit(message) || all.len() >= TOGETHER {
+        if ends_unit(message) || all.len() >= BATCH_BYTES {
             ARE_KEPT = false;
             pg_guard_ffi_boundary(|| PLAIN.write.unwrap_unchecked()(context, at, xid, is_last));
         }

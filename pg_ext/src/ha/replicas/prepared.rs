@@ -12,14 +12,14 @@ use pg::compat::{holds_lock, relation_tag};
 use pg::relation::printed_name;
 use pgrx::prelude::*;
 
-use super::publisher::holders_of;
+use super::publisher::replica_nodes_of;
 use crate::catalog::replica_levels::levels;
 use crate::catalog::{database, is_installed, registry};
 use crate::node::session_kind::is_node_session;
 use crate::partitions::lookup::{leaves_of, partitions_here};
 
-/// A plain-old frame.
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+/// The transaction callback that refuses PREPARE TRANSACTION. A frame without destructors.
+pub unsafe extern "C-unwind" fn check_prepare(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     if event == pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE {
         // SAFETY: this event may raise, and this frame has nothing to drop.
         unsafe { pg::callback(|| Ok(check()?)) }
@@ -30,10 +30,10 @@ fn check() -> Result<(), Report> {
     if !database::in_cluster_database() || is_node_session() || !is_installed() {
         return Ok(());
     }
-    // SAFETY: guarded; the snapshot is popped below, or by the abort.
+    // SAFETY: the transaction is still open; the snapshot is popped below, or by the abort.
     unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
     let used = used_table_with_replicas()?;
-    // SAFETY: the one pushed above.
+    // SAFETY: the active snapshot is the one that this function has pushed.
     unsafe { pg_sys::PopActiveSnapshot() };
     let Some(used) = used else { return Ok(()) };
     Err(Report::not_supported(format!(
@@ -59,7 +59,7 @@ fn used_table_with_replicas() -> Result<Option<pg_sys::Oid>, Report> {
 fn is_published(group: TableId) -> Result<bool, Report> {
     for partition in partitions_here(group)? {
         for leaf in leaves_of(group, partition)? {
-            if !holders_of(&leaf.name)?.is_empty() {
+            if !replica_nodes_of(&leaf.name)?.is_empty() {
                 return Ok(true);
             }
         }

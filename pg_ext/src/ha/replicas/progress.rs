@@ -1,4 +1,4 @@
-//! How far this server is with what other nodes have sent for its replicas, as all backends see it.
+//! The progress of the replica workers, in shared memory.
 #![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -7,44 +7,44 @@ use cluster::NodeId;
 use pg::clock::now;
 use pg::shared_memory::Shared;
 
-/// For how long a reader has changes be brought into the replicas at once.
-const HURRIES_FOR: u64 = 1000;
+/// How long, in milliseconds, changes are applied without delay after a reader has found a replica behind.
+const EAGER_APPLY_MS: u64 = 1000;
 
-/// Of what one node has sent. All zeroes at first.
+/// The progress with the changes of one source, initially all zeroes.
 pub struct Progress {
-    /// Its id; 0 if there is none.
+    /// The source's id; 0 if the entry is free.
     source: AtomicU32,
-    /// Behind the last complete piece that is on disk here.
+    /// The number that follows the last complete piece on disk.
     received: AtomicU64,
-    /// Behind the last piece that is in the replicas.
+    /// The number that follows the last applied piece.
     applied: AtomicU64,
-    /// The transaction of this node that has brought it there.
+    /// The local transaction that has applied that piece.
     applied_by: AtomicU64,
     /// Whether the applied pieces leave a part of a distributed transaction prepared on the source.
     has_prepared: AtomicBool,
     /// When a reader has last found something missing.
     awaited: AtomicU64,
-    /// The node goes on with no commit that is not on disk here before this moment.
+    /// Until this time the source acknowledges no commit that is not on disk here.
     leased_until: AtomicU64,
     /// When a backend has last asked for a longer lease.
     asked: AtomicU64,
 }
 
 pub static PROGRESS: Shared<Progress> =
-    // SAFETY: atomics.
+    // SAFETY: `Progress` consists of atomics, for which all zeroes are valid.
     unsafe { Shared::zeroed(c"shardman replicas", || 64) };
 
-/// Of what a node has sent, if a worker has received something of it since the server's start.
+/// The entry of `source`, if a worker has received from it since the server started.
 pub fn of(source: NodeId) -> Option<&'static Progress> {
     PROGRESS.all().iter().find(|it| it.source.load(Ordering::Acquire) == source.0)
 }
 
-/// Whether that is so of any node. Raises nothing.
+/// Whether a worker has received from any node since the server started. Raises no error.
 pub fn are_received() -> bool {
     PROGRESS.all().iter().any(|it| it.source.load(Ordering::Acquire) != 0)
 }
 
-/// Of what a node has sent, for the worker; `None` if there are too many nodes.
+/// Finds or claims the entry of `source` for its worker; `None` if all entries are taken.
 pub fn begin(source: NodeId) -> Option<&'static Progress> {
     let take = |it: &&Progress| {
         it.source.compare_exchange(0, source.0, Ordering::AcqRel, Ordering::Relaxed).is_ok()
@@ -53,29 +53,29 @@ pub fn begin(source: NodeId) -> Option<&'static Progress> {
 }
 
 impl Progress {
-    /// Pieces before this one are on disk. To be called before the node hears of it.
-    pub fn note_received(&self, until: u64) {
+    /// Records that the pieces before `until` are on disk. Must be called before they are confirmed to the source.
+    pub fn record_received(&self, until: u64) {
         self.received.store(until, Ordering::Release);
     }
 
     /// Records whether a part of a distributed transaction is prepared on the source. Called before
-    /// `note_applied`, so that a reader which sees the new position sees this, too.
-    pub fn note_prepared(&self, has_prepared: bool) {
+    /// `record_applied`, so that a reader which sees the new position sees this, too.
+    pub fn record_prepared(&self, has_prepared: bool) {
         self.has_prepared.store(has_prepared, Ordering::Release);
     }
 
-    /// Pieces before this one are in the replicas, by this transaction and earlier ones.
-    pub fn note_applied(&self, until: u64, by: u64) {
+    /// Records that transaction `by` and earlier ones have applied the pieces before `until`.
+    pub fn record_applied(&self, until: u64, by: u64) {
         self.applied_by.store(by, Ordering::Release);
         self.applied.store(until, Ordering::Release);
     }
 
-    /// Behind the last complete piece that is on disk here.
+    /// The number that follows the last complete piece on disk.
     pub fn received(&self) -> u64 {
         self.received.load(Ordering::Acquire)
     }
 
-    /// Whether pieces before this one are in the replicas. If not, the worker hurries.
+    /// Whether the pieces before `until` are applied. If not, the worker stops delaying changes.
     pub fn has_applied(&self, until: u64) -> bool {
         let has_applied = self.applied.load(Ordering::Acquire) >= until;
         if !has_applied {
@@ -86,7 +86,7 @@ impl Progress {
 
     /// Whether readers wait for what is not in the replicas.
     pub fn is_awaited(&self) -> bool {
-        now().saturating_sub(self.awaited.load(Ordering::Relaxed)) < HURRIES_FOR
+        now().saturating_sub(self.awaited.load(Ordering::Relaxed)) < EAGER_APPLY_MS
     }
 
     /// The transaction after which the replicas have everything that has been received.
@@ -104,13 +104,12 @@ impl Progress {
         (!has_prepared).then_some(by)
     }
 
-    /// Whether the node still waits for this one with each commit.
+    /// Whether the lease is valid, so that the source's commits wait for this node.
     pub fn is_leased(&self) -> bool {
         now() < self.leased_until.load(Ordering::Acquire)
     }
 
-    /// Whether this backend is the one to ask the node for a longer lease: the present one has less
-    /// than this left.
+    /// Whether this backend is the one to renew the lease, because less than `left` milliseconds remain.
     pub fn is_to_be_renewed(&self, left: u64) -> bool {
         let (now, asked) = (now(), self.asked.load(Ordering::Relaxed));
         let is_due = now + left >= self.leased_until.load(Ordering::Acquire) && now >= asked + left;
@@ -118,8 +117,8 @@ impl Progress {
             && self.asked.compare_exchange(asked, now, Ordering::AcqRel, Ordering::Relaxed).is_ok()
     }
 
-    /// The node has granted a lease that was asked for at this moment.
-    pub fn note_lease(&self, asked: u64, length: u64) {
+    /// Records a granted lease, which counts from the time at which it was `asked` for.
+    pub fn record_lease(&self, asked: u64, length: u64) {
         self.leased_until.fetch_max(asked + length, Ordering::AcqRel);
     }
 }

@@ -1,4 +1,4 @@
-//! The side of the node that writes a partition: what it sends to nodes with replicas.
+//! The source's side of replicas: a *stream*, which is a publication and a slot, for each replica node.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,9 @@ use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, LeafName};
 use cluster::{NodeId, TableId};
-use pg::{Report, compat};
+use pg::json::read_answer;
+use pg::rows::{self, Required};
+use pg::{Report, compat, locks, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -19,36 +21,42 @@ use crate::partitions::lookup::{
     Leaf, find, leaves, leaves_here, leaves_of, lock_leaves, part_name, partitions_here,
 };
 use crate::rpc::autonomous::AutonomousConnection;
-use crate::transfer::{create_slot, drop_slot, flush_all, sleep, tell_rows_apart};
+use crate::transfer::{create_slot, drop_slot, ensure_replica_identity, flush_wal};
 
 /// What names of publications and slots for replicas begin with.
 pub const PREFIX: &str = "shardman_replica_";
+/// Timeout for connecting to the source of replicas, and for its description of their stream.
+const STREAM_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a source waits for its replica nodes to receive all that it has written.
+const REPLICA_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of a source's checks whether its replica nodes have received all that it has written.
+const REPLICA_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Of the publication, the slot and the connection for one holder of replicas. One that was
-/// restored or promoted has a timeline of its own, and may lack what its predecessor has confirmed.
-pub fn name_of(holder: NodeId, timeline: u32) -> String {
-    format!("{PREFIX}{holder}_{timeline}")
+/// The name of the publication, the slot and the connection for a replica node. A server that was restored or promoted
+/// has its own timeline, and may lack what its predecessor has confirmed.
+pub fn name_of(replica_node: NodeId, timeline: u32) -> String {
+    format!("{PREFIX}{replica_node}_{timeline}")
 }
 
-/// The holder that a stream is for.
-pub fn holder_of(name: &str) -> Option<NodeId> {
-    let (holder, _) = name.strip_prefix(PREFIX)?.split_once('_')?;
-    holder.parse().ok().map(NodeId)
+/// The replica node that a stream is for.
+pub fn replica_node_of(name: &str) -> Option<NodeId> {
+    let (replica_node, _) = name.strip_prefix(PREFIX)?.split_once('_')?;
+    replica_node.parse().ok().map(NodeId)
 }
 
 /// What a node sends by a stream.
 #[derive(serde::Deserialize)]
 pub struct Sent {
-    /// The leaves whose changes it brings.
+    /// The names of the published leaves.
     pub leaves: Vec<String>,
-    /// Of its slot.
+    /// The output plugin of the stream's slot.
     pub plugin: String,
 }
 
-/// What a node sends by the stream of this name; none if it does not keep changes for it any more.
+/// Asks `member` about the stream `name`; `None` if its slot is gone or invalidated.
 pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
     let mut session =
-        AutonomousConnection::open_member_session_within(member, Duration::from_secs(3))?
+        AutonomousConnection::open_member_session_within(member, STREAM_QUERY_TIMEOUT)?
             .if_recognised(member)?;
     let sent = session.value(&format!(
         "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
@@ -60,7 +68,7 @@ pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
          UNION ALL SELECT '' LIMIT 1",
         quote_literal(name)
     ))?;
-    Ok(serde_json::from_str(&sent).ok())
+    (!sent.is_empty()).then(|| read_answer(&sent)).transpose()
 }
 
 /// What this node has decided as a coordinator, as JSON.
@@ -71,12 +79,12 @@ pub fn decisions() -> Result<String, Report> {
          FROM shardman.commit_decision AS d WHERE coordinator OPERATOR(pg_catalog.=) $1",
         &[(my_identity()?.node_id.0 as i32).into()],
     )?;
-    Ok(decisions.unwrap_or_default())
+    decisions.required("the list of commit decisions")
 }
 
 /// Waits until nodes with replicas have received all that is written here by now.
-pub fn wait_for_holders(holders: &[NodeId]) -> Result<(), Report> {
-    match late_holders(holders)?.is_empty() {
+pub fn wait_for_replica_nodes(replica_nodes: &[NodeId]) -> Result<(), Report> {
+    match lagging_replica_nodes(replica_nodes)?.is_empty() {
         true => Ok(()),
         false => Err(Report::new(
             PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
@@ -85,51 +93,46 @@ pub fn wait_for_holders(holders: &[NodeId]) -> Result<(), Report> {
     }
 }
 
-/// The same; returns those that have not in time.
-pub fn late_holders(holders: &[NodeId]) -> Result<Vec<NodeId>, Report> {
-    const BOUND: Duration = Duration::from_secs(10);
-    const PAUSE_MS: i64 = 5;
+/// Waits until replica nodes have received all that is written here by now. Returns those that time out.
+pub fn lagging_replica_nodes(replica_nodes: &[NodeId]) -> Result<Vec<NodeId>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let (begun, written, mut late) = (Instant::now(), flush_all().to_string(), holders.to_vec());
+    let (begun, written, mut late) =
+        (Instant::now(), flush_wal().to_string(), replica_nodes.to_vec());
     loop {
-        // A holder may connect meanwhile, and a transaction keeps the list of processes that it has seen first.
+        // A replica node may connect meanwhile, and a transaction keeps the list of processes that it saw first.
         Spi::run("SELECT pg_catalog.pg_stat_clear_snapshot()")?;
         let done = Spi::get_one_with_args::<Vec<String>>(
             "SELECT ARRAY(SELECT application_name FROM pg_catalog.pg_stat_replication
                           WHERE flush_lsn OPERATOR(pg_catalog.>=) $1::pg_catalog.pg_lsn)",
             &[written.as_str().into()],
         )?;
-        let done: Vec<_> = done.iter().flatten().filter_map(|name| holder_of(name)).collect();
-        late.retain(|holder| !done.contains(holder));
-        if late.is_empty() || begun.elapsed() > BOUND {
+        let done: Vec<_> = done.iter().flatten().filter_map(|name| replica_node_of(name)).collect();
+        late.retain(|replica_node| !done.contains(replica_node));
+        if late.is_empty() || begun.elapsed() > REPLICA_DRAIN_TIMEOUT {
             return Ok(late);
         }
-        sleep(PAUSE_MS);
+        wait::pause(REPLICA_DRAIN_POLL_INTERVAL);
     }
 }
 
-/// Jobs for several partitions open the same stream: one at a time, until its transaction ends.
-#[allow(unsafe_code)]
-fn take_turn() {
-    let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);
-    // SAFETY: a guarded call that answers to cancel; any OID can be locked.
-    unsafe { pg_sys::LockDatabaseObject(class, pg_sys::InvalidOid, 0, mode) }
+/// Serializes the jobs that open streams, until the transaction ends: several may open the same one.
+fn lock_streams() {
+    locks::lock_object(pg_sys::PublicationRelationId, pg_sys::InvalidOid, pg_sys::ExclusiveLock);
 }
 
-/// Makes the publication, with nothing but what this node decides. The slot comes in a transaction
-/// of its own.
+/// Creates a stream's publication, with only this node's commit decisions. The slot needs a transaction of its own.
 pub fn publish(name: &str) -> Result<(), Report> {
-    take_turn();
+    lock_streams();
     let _acting = ActingAs::owner_of_the_catalogs();
     if exists(name)? && !has_gap(name)? {
         return Ok(());
     }
-    if let Some(holder) = holder_of(name) {
-        // Those of earlier timelines of the replica node, and one whose slot is lost. The replica node
+    if let Some(replica_node) = replica_node_of(name) {
+        // Drop the publications of the replica node's earlier timelines, and one whose slot is lost. The replica node
         // drops the replicas whose partitions the new publication lacks.
         run_generated(&format!(
             "SELECT pg_catalog.format('DROP PUBLICATION %I', pubname) FROM pg_catalog.pg_publication
-             WHERE pg_catalog.starts_with(pubname::pg_catalog.text, '{PREFIX}{holder}_')"
+             WHERE pg_catalog.starts_with(pubname::pg_catalog.text, '{PREFIX}{replica_node}_')"
         ))?;
     }
     let (me, options) = (my_identity()?.node_id, compat::PUBLISHES_GENERATED);
@@ -156,8 +159,8 @@ fn has_gap(name: &str) -> Result<bool, Report> {
 
 /// Makes the slot, if there is no usable one. Slots of the same replica node that are invalidated or
 /// belong to an earlier timeline are dropped.
-pub fn keep_changes(name: &str) -> Result<(), Report> {
-    take_turn();
+pub fn create_stream_slot(name: &str) -> Result<(), Report> {
+    lock_streams();
     let _acting = ActingAs::owner_of_the_catalogs();
     if streams()?.iter().any(|(slot, _)| slot == name) {
         return Ok(());
@@ -170,46 +173,40 @@ pub fn keep_changes(name: &str) -> Result<(), Report> {
         .hint("This is tried again. Raise max_slot_wal_keep_size if it happens often."));
     }
     for (slot, _) in read_streams("true")? {
-        if holder_of(&slot) == holder_of(name) {
+        if replica_node_of(&slot) == replica_node_of(name) {
             drop_slot(&slot)?;
         }
     }
     create_slot(name, output::plugin(), true)
 }
 
-/// All streams, and whether they are to bring rows of partitions. The transaction stays one that
-/// has not written.
+/// The names of all usable streams, and whether each publishes partitions. Assigns no transaction id.
 pub fn streams() -> Result<Vec<(String, bool)>, Report> {
     read_streams("wal_status OPERATOR(pg_catalog.<>) 'lost'")
 }
 
-/// The same of those from which nobody receives.
+/// The names of the streams without a receiver, and whether each publishes partitions.
 pub fn idle() -> Result<Vec<(String, bool)>, Report> {
     read_streams("NOT active")
 }
 
 fn read_streams(condition: &str) -> Result<Vec<(String, bool)>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::connect(|client| {
-        let rows = client.select(
-            &format!(
-                "SELECT s.slot_name::pg_catalog.text,
+    rows::select(
+        &format!(
+            "SELECT s.slot_name::pg_catalog.text,
                     EXISTS (SELECT FROM pg_catalog.pg_publication_tables AS t
                             WHERE t.pubname OPERATOR(pg_catalog.=) s.slot_name
                               AND t.schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name)
              FROM pg_catalog.pg_replication_slots AS s
              WHERE pg_catalog.starts_with(s.slot_name::pg_catalog.text, $1) AND {condition}
              ORDER BY s.slot_name"
-            ),
-            None,
-            &[PREFIX.into(), LEAF_SCHEMA.into()],
-        )?;
-        rows.map(|row| Ok((row.get::<String>(1)?.unwrap_or_default(), row.get(2)? == Some(true))))
-            .collect()
-    })
+        ),
+        &[PREFIX.into(), LEAF_SCHEMA.into()],
+    )
 }
 
-/// Keeps no more changes for a stream.
+/// Drops the slot and the publication of a stream.
 pub fn close(name: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     drop_slot(name)?;
@@ -227,21 +224,21 @@ fn exists(name: &str) -> Result<bool, Report> {
     Ok(found == Some(true))
 }
 
-/// Keeps writers off a partition until the transaction ends. Returns a position: everything that
-/// was committed there is before it, and whatever will be is behind it.
+/// Blocks the writers of a partition until the transaction ends. Returns a WAL position that separates the partition's
+/// past commits from its future ones.
 pub fn hold(relocation: &Relocation, timeout_ms: u32) -> Result<Lsn, Report> {
     lock_leaves(relocation, timeout_ms, pg_sys::ShareRowExclusiveLock)?;
     let at =
         Spi::get_one::<String>("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text")?;
-    Ok(at.and_then(|at| at.parse().ok()).unwrap_or_default())
+    at.and_then(|at| at.parse().ok()).required("the current WAL position")
 }
 
-/// Has a stream bring the changes of a partition from the end of this transaction on.
+/// Adds a partition to a stream, with effect from the end of this transaction.
 pub fn add(relocation: &Relocation, name: &str) -> Result<(), Report> {
     leaves(relocation)?.iter().try_for_each(|leaf| add_leaf(leaf, name))
 }
 
-/// Has the leaves of a new table be sent like those that they are colocated with.
+/// Adds the leaves of a new table to the streams of the leaves that they are colocated with.
 pub fn add_table(table: TableId) -> Result<(), Report> {
     let Some(group) = registry()?.table(table).map(|table| table.group_id) else { return Ok(()) };
     if !may_have_replicas(group)? {
@@ -250,7 +247,7 @@ pub fn add_table(table: TableId) -> Result<(), Report> {
     for leaf in leaves_here(table)? {
         let Some(own) = LeafName::parse(&leaf.name) else { continue };
         for name in streams_of(&part_name(group, own.partition)?)? {
-            tell_rows_apart(&leaf)?;
+            ensure_replica_identity(&leaf)?;
             add_leaf(&leaf, &name)?;
         }
     }
@@ -274,18 +271,19 @@ fn streams_of(leaf: &str) -> Result<Vec<String>, Report> {
          WHERE r.prrelid OPERATOR(pg_catalog.=) $1 AND pg_catalog.starts_with(p.pubname::pg_catalog.text, $2)",
         &[find(LEAF_SCHEMA, leaf).into(), PREFIX.into()],
     )?;
-    Ok(rows.into_iter().flatten().flatten().collect())
+    rows::parse_all(&rows)
 }
 
 /// The nodes that are sent the changes of a leaf.
-pub fn holders_of(leaf: &str) -> Result<Vec<NodeId>, Report> {
-    Ok(streams_of(leaf)?.iter().filter_map(|name| holder_of(name)).collect())
+pub fn replica_nodes_of(leaf: &str) -> Result<Vec<NodeId>, Report> {
+    Ok(streams_of(leaf)?.iter().filter_map(|name| replica_node_of(name)).collect())
 }
 
-/// Sends changes of these partitions no more.
-pub fn let_go(dropped: &DroppedReplicas) -> Result<(), Report> {
+/// Removes partitions from the streams to their dropped replicas.
+pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let is_dropped = |name: &String| dropped.node.is_none_or(|node| holder_of(name) == Some(node));
+    let is_dropped =
+        |name: &String| dropped.node.is_none_or(|node| replica_node_of(name) == Some(node));
     let here = partitions_here(dropped.group)?.into_iter();
     for partition in here.filter(|it| dropped.partition.is_none_or(|partition| partition == *it)) {
         for leaf in leaves_of(dropped.group, partition)? {

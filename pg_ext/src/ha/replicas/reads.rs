@@ -7,8 +7,8 @@ use std::rc::Rc;
 use cluster::NodeId;
 use cluster::sharding::REPLICA_SCHEMA;
 use fdw::session;
-use pg::Report;
 use pg::clock::now;
+use pg::{Report, rows};
 use pgrx::prelude::*;
 
 use super::progress::{self, Progress};
@@ -16,16 +16,16 @@ use super::{leases, local};
 use crate::node::identity::my_identity;
 use crate::partitions::lookup::find;
 
-/// One of them.
+/// The table of a complete replica on this node.
 struct Replica {
     source: NodeId,
     table: pg_sys::Oid,
-    /// A snapshot that does not see what this transaction has done does not see its rows.
+    /// The transaction that a snapshot must see in order to see the replica's rows.
     made_by: u64,
 }
 
 thread_local! {
-    /// Those of this node, by the foreign leaves that they can stand for.
+    /// This node's replicas, by the remote partitions that they can stand for.
     static REPLICAS: RefCell<HashMap<pg_sys::Oid, Replica>> = RefCell::default();
 }
 
@@ -54,7 +54,7 @@ fn find_replicas(
     local::watch();
     if local::have_changed() {
         REPLICAS.take();
-        REPLICAS.set(look().inspect_err(|_| local::note_missed())?);
+        REPLICAS.set(load_replicas().inspect_err(|_| local::mark_stale())?);
     }
     REPLICAS.with_borrow(|known| {
         let found = leaves.iter().map(|leaf| known.get(leaf).filter(|it| sees(it.made_by)));
@@ -64,7 +64,7 @@ fn find_replicas(
     })
 }
 
-fn look() -> Result<HashMap<pg_sys::Oid, Replica>, Report> {
+fn load_replicas() -> Result<HashMap<pg_sys::Oid, Replica>, Report> {
     let mut replicas = HashMap::new();
     for held in local::all()?.iter().filter(|held| held.is_complete) {
         for leaf in local::tables_of(held)? {
@@ -81,8 +81,8 @@ fn renew(source: NodeId, progress: &Progress) -> Result<(), Report> {
     let (asked, me) = (now(), my_identity()?.node_id);
     let session = session::for_node(source)?;
     let granted = session.query(&format!("SELECT shardman.lease_replicas({me})"), &[])?;
-    if granted.first().and_then(|row| row[0].as_deref()) == Some("t") {
-        progress.note_lease(asked, leases::LENGTH);
+    if rows::parse_first::<bool>(&granted)? {
+        progress.record_lease(asked, leases::LENGTH);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The worker that receives the changes of one node and brings them into the replicas.
+//! The worker that receives the changes of one node and applies them to the replicas.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -26,21 +26,20 @@ use crate::node::origin::timeline;
 use crate::node::worker;
 use crate::txn::gate;
 
-/// As `pg_stat_activity.backend_type` shows it.
+/// The worker's `backend_type` in `pg_stat_activity`.
 pub const TYPE: &str = "shardman replica worker";
-/// Between two looks at whether there are replicas of that node's partitions.
-const LOOK: Duration = Duration::from_secs(1);
-/// Without any, the worker goes on for a while: the node may wait for it with its commits, and new
-/// ones may come.
-const LINGERS: Duration = Duration::from_secs(30);
-/// What comes in waits at most so long for what is being applied.
-const SLICE: Duration = Duration::from_millis(5);
-/// Changes are brought into the replicas after this time, many transactions in one.
-const LEISURE: Duration = Duration::from_millis(30);
-/// Before trying again what has failed.
-const AGAIN: Duration = Duration::from_millis(300);
-/// What is in the replicas is taken out of the journal so often.
-const FORGOTTEN_EVERY: Duration = Duration::from_secs(1);
+/// Interval of a replica worker's checks whether its source still has replicas on this node.
+const REPLICA_WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a replica worker runs without replicas: its source's commits may still wait for it, and new ones may come.
+const REPLICA_WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a replica worker applies changes before it receives again.
+const REPLICA_APPLY_TIME_SLICE: Duration = Duration::from_millis(5);
+/// How long a replica worker collects changes, in order to apply many transactions in one.
+const REPLICA_APPLY_DELAY: Duration = Duration::from_millis(30);
+/// Delay before a replica worker reconnects after an error.
+const REPLICA_WORKER_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Interval at which applied changes are removed from a replica's journal.
+const JOURNAL_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the worker; `None` if the server has none to spare.
 pub fn start(source: NodeId) -> Option<DynamicBackgroundWorker> {
@@ -69,7 +68,7 @@ pub fn waits_for_this_session(source: NodeId) -> Result<bool, Report> {
     Ok(waits == Some(true))
 }
 
-/// As `pg_stat_activity.application_name` shows it.
+/// The worker's `application_name` in `pg_stat_activity`.
 fn name_for(source: NodeId) -> String {
     format!("replicas of node {source}")
 }
@@ -79,13 +78,14 @@ fn name_for(source: NodeId) -> String {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
     worker::begin_as_backend();
-    // A snapshot of the cluster is not about what was committed elsewhere.
+    // Cluster-wide snapshots need not hold up these commits, which repeat those of another node.
     gate::pass_freely();
-    // SAFETY: the worker's own variable: the journal has everything that a crash would lose.
+    // The journal has everything that a crash would lose.
+    // SAFETY: only this process's main thread uses the variable.
     unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
     let Ok(source) = BackgroundWorker::get_extra().parse().map(NodeId) else { return };
     let name = CString::new(name_for(source)).unwrap_or_default();
-    // SAFETY: guarded; copies the name.
+    // SAFETY: `name` is a C string, which the function copies.
     unsafe { pg_sys::pgstat_report_appname(name.as_ptr()) };
     local::watch();
     let mut last_error = worker::LastError::default();
@@ -95,14 +95,14 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
             if let Err(report) = &received
                 && journal::is_loss(report)
             {
-                give_up(source, report)?;
+                abandon_replicas(source, report)?;
             }
             received
         });
         match last_error.note(&format!("could not keep replicas of node {source}"), received) {
             Some(()) => return,
             None => drop(catching_errors(|| {
-                pause(AGAIN);
+                pause(REPLICA_WORKER_RETRY_INTERVAL);
                 Ok(())
             })),
         }
@@ -110,11 +110,11 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
 }
 
 /// Drops the replicas of a node's partitions after an error that leaves them incomplete.
-fn give_up(source: NodeId, reason: &Report) -> Result<(), Report> {
+fn abandon_replicas(source: NodeId, reason: &Report) -> Result<(), Report> {
     let Report { message, detail, .. } = reason;
     let detail = detail.as_deref().map(|detail| format!(". {detail}")).unwrap_or_default();
     warning!("shardman: replicas of node {source} are rebuilt: {message}{detail}");
-    in_transaction(|| local::let_go_all_of(source))?;
+    in_transaction(|| local::unregister_all_of(source))?;
     // The launcher removes the journal next, and a crash must not bring the replicas back without it.
     flush_commits();
     Ok(())
@@ -126,18 +126,18 @@ fn flush_commits() {
     unsafe { pg_sys::XLogFlush(pg_sys::XactLastCommitEnd) };
 }
 
-/// Ends when there is nothing to receive any more, or with an error.
+/// Receives and applies the changes of `source` until none are needed any more, or an error occurs.
 fn receive(source: NodeId) -> Result<(), Report> {
-    let Some((member, name)) = in_transaction(|| look(source))? else { return Ok(()) };
+    let Some((member, name)) = in_transaction(|| find_stream(source))? else { return Ok(()) };
     let sent = in_transaction(|| sent_by(&member, &name))?;
     let mut journal = Journal::open(source)?;
     let is_journal_lost = journal.is_new() && in_transaction(|| local::has_applied(source))?;
     let is_ahead = in_transaction(|| local::has_returned_from_failover(source))?;
     let Some(sent) = sent.filter(|_| !is_journal_lost && !is_ahead) else {
         warning!("shardman: replicas of node {source} have missed changes and are made anew");
-        return in_transaction(|| local::let_go_all_of(source));
+        return in_transaction(|| local::unregister_all_of(source));
     };
-    in_transaction(|| local::let_go_broken(source, &sent.leaves))?;
+    in_transaction(|| local::drop_broken(source, &sent.leaves))?;
     let mut applier = in_transaction(|| Applier::begin(source, &journal))?;
     let received = journal.received();
     let mut receiver = Receiver {
@@ -146,23 +146,26 @@ fn receive(source: NodeId) -> Result<(), Report> {
         is_idle: false,
         progress: progress::begin(source),
     };
-    receiver.note_received(&journal);
-    receiver.note_applied(&applier);
+    receiver.record_received(&journal);
+    receiver.record_applied(&applier);
     // Since when there is something to be applied.
     let mut idle = None;
-    let (mut looked, mut forgotten, mut wanted) = (Instant::now(), Instant::now(), Instant::now());
+    let (mut last_check, mut forgotten, mut wanted) =
+        (Instant::now(), Instant::now(), Instant::now());
     loop {
         receiver.take(&mut journal)?;
         let rest = match applier.has_work(&journal) {
             true if receiver.progress.is_some_and(Progress::is_awaited) => Duration::ZERO,
-            true => LEISURE.saturating_sub(idle.get_or_insert_with(Instant::now).elapsed()),
-            false => LOOK,
+            true => {
+                REPLICA_APPLY_DELAY.saturating_sub(idle.get_or_insert_with(Instant::now).elapsed())
+            }
+            false => REPLICA_WORKER_CHECK_INTERVAL,
         };
         if rest.is_zero() {
             match apply(source, &mut applier, &mut journal, &mut receiver) {
                 Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {
                     applier = in_transaction(|| Applier::begin(source, &journal))?;
-                    receiver.note_applied(&applier);
+                    receiver.record_applied(&applier);
                     idle = None;
                 }
                 applied => {
@@ -173,28 +176,28 @@ fn receive(source: NodeId) -> Result<(), Report> {
         } else if std::mem::take(&mut receiver.is_idle) {
             receiver.stream.wait(rest);
         }
-        if forgotten.elapsed() >= FORGOTTEN_EVERY {
+        if forgotten.elapsed() >= JOURNAL_TRIM_INTERVAL {
             forgotten = Instant::now();
-            forget(&applier, &mut journal)?;
+            trim_journal(&applier, &mut journal)?;
         }
-        if looked.elapsed() >= LOOK {
-            looked = Instant::now();
-            match in_transaction(|| Ok((look(source)?, is_active(source)?)))? {
+        if last_check.elapsed() >= REPLICA_WORKER_CHECK_INTERVAL {
+            last_check = Instant::now();
+            match in_transaction(|| Ok((find_stream(source)?, is_active(source)?)))? {
                 // The new address may ask for encryption.
                 (Some((now, _)), _) if now.connstr != member.connstr => {
                     let code = PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE;
                     return Err(Report::new(code, "the address of the node has changed"));
                 }
                 (Some(_), _) => wanted = Instant::now(),
-                (None, true) if wanted.elapsed() < LINGERS => {}
+                (None, true) if wanted.elapsed() < REPLICA_WORKER_IDLE_TIMEOUT => {}
                 _ => return Ok(()),
             }
         }
     }
 }
 
-/// The node and the name of the stream; none if it is not to be received from.
-fn look(source: NodeId) -> Result<Option<(Member, String)>, Report> {
+/// The source and the name of its stream; `None` if it is not active or has no replicas here.
+fn find_stream(source: NodeId) -> Result<Option<(Member, String)>, Report> {
     if !local::all()?.iter().any(|held| held.source == source) {
         return Ok(None);
     }
@@ -207,8 +210,8 @@ fn is_active(source: NodeId) -> Result<bool, Report> {
     Ok(registry()?.member(source).is_some_and(|member| member.is_active))
 }
 
-/// What is applied is on disk before the journal forgets it.
-fn forget(applier: &Applier, journal: &mut Journal) -> Result<(), Report> {
+/// Removes applied changes from the journal, after flushing the commits that applied them.
+fn trim_journal(applier: &Applier, journal: &mut Journal) -> Result<(), Report> {
     flush_commits();
     journal.forget_before(applier.done())
 }
@@ -222,8 +225,8 @@ fn apply(
     let begun = Instant::now();
     let mut taken = Instant::now();
     let done = in_transaction(|| {
-        applier.apply(journal, || begun.elapsed() > SLICE, &mut |journal| {
-            if taken.elapsed() > SLICE {
+        applier.apply(journal, || begun.elapsed() > REPLICA_APPLY_TIME_SLICE, &mut |journal| {
+            if taken.elapsed() > REPLICA_APPLY_TIME_SLICE {
                 taken = Instant::now();
                 receiver.take(journal)?;
             }
@@ -231,7 +234,7 @@ fn apply(
         })
     });
     if done.is_ok() {
-        receiver.note_applied(applier);
+        receiver.record_applied(applier);
     }
     if let Err(report) = &done
         && !is_transient(report)
@@ -246,11 +249,11 @@ fn apply(
                 report.message
             );
             let dropped = DroppedReplicas { group, partition: Some(partition), node: None };
-            in_transaction(|| local::let_go(&dropped))?;
+            in_transaction(|| local::drop_replicas(&dropped))?;
             *applier = in_transaction(|| Applier::begin(source, journal))?;
             return Ok(());
         }
-        give_up(source, report)?;
+        abandon_replicas(source, report)?;
     }
     done
 }
@@ -258,35 +261,35 @@ fn apply(
 struct Receiver {
     stream: Stream,
     cutter: Cutter,
-    /// Nothing was there at the last look.
+    /// Whether the last read of the stream found no message.
     is_idle: bool,
-    /// For backends that read the replicas.
+    /// The shared progress, for backends that read the replicas.
     progress: Option<&'static Progress>,
 }
 
 impl Receiver {
-    fn note_received(&self, journal: &Journal) {
+    fn record_received(&self, journal: &Journal) {
         if let Some(progress) = self.progress {
-            progress.note_received(journal.complete());
+            progress.record_received(journal.complete());
         }
     }
 
-    fn note_applied(&self, applier: &Applier) {
+    fn record_applied(&self, applier: &Applier) {
         if let Some(progress) = self.progress {
-            progress.note_prepared(applier.has_prepared_part());
-            progress.note_applied(applier.next(), applier.last_transaction());
+            progress.record_prepared(applier.has_prepared_part());
+            progress.record_applied(applier.next(), applier.last_transaction());
         }
     }
 
-    /// Brings what has come to disk, and tells the node.
+    /// Flushes the available changes to the journal, and confirms them to the source.
     fn take(&mut self, journal: &mut Journal) -> Result<(), Report> {
-        const TOGETHER: usize = 8 * 1024 * 1024;
+        const BATCH_BYTES: usize = 8 * 1024 * 1024;
         let (mut pieces, mut size, mut reached) = (Vec::new(), 0, None);
         let received = journal.received();
-        while size < TOGETHER {
+        while size < BATCH_BYTES {
             let mut cut = |message: Result<&[u8], Malformed>| {
                 let piece = message.and_then(|message| self.cutter.take(message))?;
-                // The end of one that came before the connection was lost is sent again.
+                // After a reconnection the source may resend the end of a unit that was received before.
                 let piece = piece.filter(|it| it.end.is_none_or(|end| end > received));
                 size += piece.as_ref().map_or(0, |it| it.bytes.len());
                 pieces.extend(piece);
@@ -305,9 +308,9 @@ impl Receiver {
         let is_more = !pieces.is_empty();
         if is_more {
             journal.append(pieces)?;
-            self.note_received(journal);
+            self.record_received(journal);
         }
-        // The node ends a stream that says nothing for long.
+        // The source closes a stream whose receiver is silent for long.
         if is_more || reached.is_some() {
             let reached = reached.filter(|_| !self.cutter.is_open()).unwrap_or_default();
             self.stream.confirm(journal.received().max(reached));

@@ -1,4 +1,4 @@
-//! Replicas that are missing are made anew, by jobs, and those that are too many dropped.
+//! Submits the jobs that fail over nodes and rebuild missing replicas, and drops surplus replicas.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -24,14 +24,15 @@ use crate::schema_change::lock_ddl;
 use crate::settings;
 use crate::txn::deadlock::Observers;
 
-/// Between two looks, and while replicas are missing.
-const LOOK: Duration = Duration::from_secs(3);
-const SOON: Duration = Duration::from_millis(300);
+/// Interval of the reconciler's checks for missing and surplus replicas.
+const RECONCILER_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval of the reconciler's checks while replicas are missing.
+const RECONCILER_BUSY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// What one look leaves to the next.
+/// The state that the reconciler keeps between its checks.
 #[derive(Default)]
 pub struct Reconciler {
-    looked: Option<Instant>,
+    last_check: Option<Instant>,
     is_busy: bool,
     nodes: Observers,
     /// What each node had when it last answered.
@@ -45,33 +46,32 @@ struct LocalReplica {
     pnum: u16,
     source: u32,
     is_complete: bool,
-    /// In microseconds.
+    /// When the replica was created, in microseconds.
     made: i64,
 }
 
 /// What is to be done about replicas.
 #[derive(Default)]
 struct Due {
-    /// With the names of the partitions.
+    /// The replicas to build, each with the name of its partition.
     missing: Vec<(Place, String)>,
     surplus: Vec<Place>,
 }
 
 impl Reconciler {
-    /// Has partitions go on elsewhere whose node is down, and replicas be made and dropped, if this
-    /// node is the one that does.
+    /// Submits failovers of nodes that are down. The first active node also has replicas built and dropped.
     pub fn look_after(&mut self, metadata: &Metadata, me: NodeId) -> Result<(), Report> {
-        // The look below may wait for the failed node, and the caller starts the job only afterwards.
-        if submit_takeovers(metadata, me)? {
+        // The check below may wait for the failed node, and the caller starts the job only afterwards.
+        if submit_failovers(metadata, me)? {
             return Ok(());
         }
-        let interval = if self.is_busy { SOON } else { LOOK };
-        if self.looked.is_some_and(|looked| looked.elapsed() < interval) {
+        let interval = if self.is_busy { RECONCILER_BUSY_INTERVAL } else { RECONCILER_INTERVAL };
+        if self.last_check.is_some_and(|last_check| last_check.elapsed() < interval) {
             return Ok(());
         }
-        self.looked = Some(Instant::now());
-        // All look, so that each knows what was on a node that is gone.
-        let (due, owner) = in_transaction(|| Ok((self.look(metadata)?, current_user())))?;
+        self.last_check = Some(Instant::now());
+        // Every node checks, so that each knows which replicas were on a node that has failed.
+        let (due, owner) = in_transaction(|| Ok((self.survey(metadata)?, current_user())))?;
         let mut active = metadata.nodes().filter(|node| node.state == NodeState::Active);
         if active.next().map(|node| node.id) != Some(me) {
             return Ok(());
@@ -107,13 +107,13 @@ impl Reconciler {
             })
         });
         match dropped {
-            // The next look finds the same surplus.
+            // The next check finds the same surplus.
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => Ok(()),
             other => other,
         }
     }
 
-    fn look(&mut self, metadata: &Metadata) -> Result<Due, Report> {
+    fn survey(&mut self, metadata: &Metadata) -> Result<Due, Report> {
         let wanted = levels()?;
         if wanted.is_empty() {
             self.nodes = Observers::default();
@@ -124,7 +124,7 @@ impl Reconciler {
             let held = read_answer(&answer)?;
             self.known.insert(node, (Instant::now(), held));
         }
-        let timeout = settings::replica_timeout().max(2 * LOOK);
+        let timeout = settings::replica_timeout().max(2 * RECONCILER_INTERVAL);
         self.known.retain(|_, (heard, _)| heard.elapsed() <= timeout);
         let registry = registry()?;
         self.known.retain(|node, _| registry.member(*node).is_some());
@@ -161,9 +161,9 @@ impl Reconciler {
     }
 }
 
-/// Nodes that are down are replaced at once. All nodes submit it, under a key that makes it one job.
-/// Returns whether such a job has yet to be started.
-fn submit_takeovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
+/// Submits a failover for each node that needs one. All nodes do so, under a key that makes it one job. Returns whether
+/// such a job has yet to be started.
+fn submit_failovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
     let mut is_due = metadata.jobs().all().any(|job| {
         matches!(job.kind, JobKind::ReplaceNode { .. }) && job.status == JobStatus::Waiting
     });
@@ -186,8 +186,8 @@ fn submit_takeovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
     Ok(is_due)
 }
 
-/// There are to be so many of each partition of a group.
-pub fn want(group: TableId, count: u16) -> Result<(), Report> {
+/// Sets the number of replicas wanted for each partition of `group`.
+pub fn set_wanted_count(group: TableId, count: u16) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Ok(Spi::run_with_args(
         "INSERT INTO shardman.replica_level VALUES ($1, $2)

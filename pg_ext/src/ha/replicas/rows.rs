@@ -13,30 +13,29 @@ use crate::transfer::Input;
 /// A table that is being written, until the transaction ends.
 pub struct Rows {
     relation: pg_sys::Relation,
-    /// Of the primary key.
+    /// The index of the primary key.
     index: pg_sys::Oid,
-    /// Whose code constraints, indexes and generated columns run.
+    /// The role as which constraints, index expressions and generated columns are evaluated.
     owner: pg_sys::Oid,
-    /// For each column that is sent: its place here, unless it is computed here.
+    /// The local position of each column that is sent; `None` for a generated one.
     columns: Vec<Option<usize>>,
-    /// For each column here; none for one that is dropped.
+    /// The input function of each local column; `None` for a dropped one.
     inputs: Vec<Option<Input>>,
     estate: *mut pg_sys::EState,
     result: *mut pg_sys::ResultRelInfo,
     epq: pg_sys::EPQState,
     /// The key that is looked for.
     key: *mut pg_sys::TupleTableSlot,
-    /// The row as it is here.
+    /// The existing row.
     found: *mut pg_sys::TupleTableSlot,
-    /// The row as it is to be.
+    /// The new row.
     row: *mut pg_sys::TupleTableSlot,
 }
 
 impl Rows {
     /// Begins to write a table with a primary key as its owner; none if it is gone by now.
     pub fn begin(table: pg_sys::Oid, sent: &Relation, owner: pg_sys::Oid) -> Option<Rows> {
-        // SAFETY: what logical replication's workers set up for a relation, with guarded calls;
-        // everything lives as long as the transaction.
+        // SAFETY: the calls follow those of a logical replication worker; all results live as long as the transaction.
         unsafe {
             let relation = pg_sys::try_relation_open(table, pg_sys::RowExclusiveLock as i32);
             if relation.is_null() {
@@ -95,10 +94,10 @@ impl Rows {
         placed == own && placed == sent.columns.iter().filter(|it| !it.is_generated).count()
     }
 
-    /// Checks what is checked late, and lets go of the table.
+    /// Checks the deferrable constraints and closes the table.
     pub fn end(mut self) {
         let _acting = ActingAs::restricted(self.owner);
-        // SAFETY: the counterparts of `begin`.
+        // SAFETY: `begin` has created each of these in this transaction, and `self` is consumed.
         unsafe {
             pg_sys::AfterTriggerEndQuery(self.estate);
             pg_sys::EvalPlanQualEnd(&raw mut self.epq);
@@ -176,9 +175,9 @@ impl Rows {
         }
     }
 
-    /// SAFETY: as begun.
+    /// SAFETY: the transaction that called `begin` must still be open.
     unsafe fn find(&mut self, sent: &Tuple) -> bool {
-        // SAFETY: slots of the relation, the primary key's index.
+        // SAFETY: the slots and the index belong to the open relation.
         unsafe {
             self.fill(self.key, sent, false);
             pg_sys::RelationFindReplTupleByIndex(
@@ -191,9 +190,9 @@ impl Rows {
         }
     }
 
-    /// Puts what was sent into a slot. What was not is NULL, or as in the row that was found.
+    /// Stores the sent values in `slot`. The other columns are NULL, or with `keeps` as in the row that was found.
     ///
-    /// SAFETY: as begun; a row was found if `keeps`.
+    /// SAFETY: `slot` must be one of `self`'s. With `keeps`, `find` must have found a row.
     unsafe fn fill(&mut self, slot: *mut pg_sys::TupleTableSlot, sent: &Tuple, keeps: bool) {
         // SAFETY: all slots have as many values as the relation has columns.
         unsafe {

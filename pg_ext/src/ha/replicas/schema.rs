@@ -1,14 +1,13 @@
-//! Replicas on this node change with their tables, in the transaction that changes these. They are
-//! settled by then: see `settling`.
-#![allow(unsafe_code)]
+//! Applies schema changes to the replicas on this node, in the transaction that changes their tables. Their streams
+//! have been drained by then: see `drain`.
 
 use std::time::{Duration, Instant};
 
 use cluster::ddl::{DroppedReplicas, NodeCommand};
 use cluster::sharding::{LeafName, REPLICA_SCHEMA};
 use cluster::{NodeId, TableId};
-use pg::Report;
 use pg::relation::qualified_name;
+use pg::{Report, locks, wait};
 use pgrx::prelude::*;
 
 use super::local::{self, Held};
@@ -20,11 +19,14 @@ use crate::partitions::lookup::{Leaf, find, leaf_of, owner_of};
 use crate::partitions::row_triggers::RowTriggers;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::schema_change::{self, send};
-use crate::transfer::{Bound, drop_refusing_checks, has_key, make_finder, make_like_parent, sleep};
+use crate::transfer::{
+    Bound, create_lookup_index, drop_refusing_checks, has_key, make_like_parent,
+};
 
-/// For what has been received to be in the replicas, while the table is locked.
-const APPLIED_WITHIN: Duration = Duration::from_secs(10);
-const PAUSE_MS: i64 = 2;
+/// How long a schema change waits, with its table locked, for replicas to apply the changes that they have received.
+const REPLICA_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of the checks whether replicas have applied the changes that they have received.
+const REPLICA_APPLY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The replicas of a table, which are its partitions while an ALTER TABLE runs: PostgreSQL does to them
 /// what it does to the others.
@@ -44,7 +46,7 @@ pub fn can_follow(rel: pg_sys::Oid) -> Result<bool, Report> {
 }
 
 impl Following {
-    /// Finds them, before the foreign leaves are hidden.
+    /// Finds the local replicas of `parent`. Must be called before its remote partitions are hidden.
     pub fn of(parent: pg_sys::Oid) -> Result<Following, Report> {
         let table = registry()?.table_of(parent).map(|table| table.table_id);
         let replicas = table.map(up_to_date).transpose()?.unwrap_or_default().into_iter();
@@ -52,7 +54,7 @@ impl Following {
         Ok(Following { parent, replicas: replicas.collect::<Result<_, Report>>()? })
     }
 
-    /// Puts them into the places of the foreign leaves, which are hidden.
+    /// Attaches the replicas in place of the remote partitions, which must be hidden.
     pub fn attach(&self) -> Result<(), Report> {
         if self.replicas.is_empty() {
             return Ok(());
@@ -63,7 +65,7 @@ impl Following {
         triggers.back()
     }
 
-    /// Makes them tables of their own again.
+    /// Detaches the replicas again.
     pub fn detach(&self) -> Result<(), Report> {
         let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
         self.replicas.iter().try_for_each(|(replica, _)| {
@@ -74,27 +76,27 @@ impl Following {
     }
 }
 
-/// A new table of a colocation group is sent like the others, and has empty replicas where these have some.
+/// Publishes a new table like the others of its colocation group, and creates empty replicas where those have replicas.
 pub fn add_table(table: TableId) -> Result<(), Report> {
     if !replica_levels::are_possible() {
         return Ok(());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
     publisher::add_table(table)?;
-    let_go_if_late(table)?;
+    drop_if_replaying(table)?;
     for held in held_of(table)? {
-        lock_shape(table, pg_sys::ExclusiveLock);
+        lock_definition(table, pg_sys::ExclusiveLock);
         let leaf = leaf_of(table, held.partition)?;
         make_like_parent(&leaf, REPLICA_SCHEMA, "INCLUDING INDEXES")?;
         if !has_key(leaf.parent)? {
-            make_finder(&leaf, REPLICA_SCHEMA)?;
+            create_lookup_index(&leaf, REPLICA_SCHEMA)?;
         }
         local::note_change();
     }
     Ok(())
 }
 
-/// Before a table is dropped: its replicas may draw from its sequences.
+/// Drops the local replicas of a table before the table itself, since they may depend on its sequences.
 pub fn drop_table(table: TableId) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     replicas_of(table)?.iter().try_for_each(|(replica, _)| {
@@ -103,13 +105,13 @@ pub fn drop_table(table: TableId) -> Result<(), Report> {
     })
 }
 
-/// After an index of a table was made or dropped on all nodes.
+/// Aligns the indexes of a table's replicas on all nodes, after an index of the table was created or dropped.
 pub fn align_everywhere(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some(table) = registry()?.managed_id(rel) else { return Ok(()) };
     send::send_to_all_while(&NodeCommand::AlignReplicas { table }, || align(table))
 }
 
-/// This node's part in it.
+/// Creates and drops indexes of a table's local replicas until they match the table's.
 pub fn align(table: TableId) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let Some(parent) = registry()?.table(table).map(|table| table.rel) else { return Ok(()) };
@@ -136,10 +138,10 @@ pub fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
     Ok(replicas)
 }
 
-/// The same when they have all that was received. Later changes wait for the end of this transaction.
+/// A table's local replicas, once they have applied all that was received. Later changes wait for this transaction.
 fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
-    let_go_if_late(table)?;
-    let deadline = Instant::now() + APPLIED_WITHIN;
+    drop_if_replaying(table)?;
+    let deadline = Instant::now() + REPLICA_APPLY_TIMEOUT;
     let mut sources: Vec<(NodeId, bool)> = Vec::new();
     for Held { group, partition, source, is_complete, .. } in held_of(table)? {
         if sources.iter().all(|(node, _)| *node != source) {
@@ -147,27 +149,33 @@ fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
         }
         if !is_complete || sources.contains(&(source, false)) {
             log!("shardman: a replica of node {source} is behind, and is made anew");
-            local::let_go(&DroppedReplicas { group, partition: Some(partition), node: None })?;
+            local::drop_replicas(&DroppedReplicas {
+                group,
+                partition: Some(partition),
+                node: None,
+            })?;
         }
     }
     if !sources.is_empty() {
-        lock_shape(table, pg_sys::ExclusiveLock);
+        lock_definition(table, pg_sys::ExclusiveLock);
         local::note_change();
     }
     replicas_of(table)
 }
 
-/// A change that this node makes after the others: rows of the new shape may have come already.
-fn let_go_if_late(table: TableId) -> Result<(), Report> {
+/// Drops the group's replicas if this node replays the schema change late: rows of the new definition may have arrived.
+fn drop_if_replaying(table: TableId) -> Result<(), Report> {
     match held_of(table)?.first().filter(|_| schema_change::is_replaying()) {
-        Some(held) => {
-            local::let_go(&DroppedReplicas { group: held.group, partition: None, node: None })
-        }
+        Some(held) => local::drop_replicas(&DroppedReplicas {
+            group: held.group,
+            partition: None,
+            node: None,
+        }),
         None => Ok(()),
     }
 }
 
-/// False if what has been received of a node by now is not in the replicas in time.
+/// Waits until all that has been received from `source` is applied. Returns false if that does not happen in time.
 pub fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Report> {
     let Some(progress) = progress::of(source) else { return Ok(false) };
     let received = progress.received();
@@ -176,7 +184,7 @@ pub fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Rep
         if Instant::now() > deadline || receiver::waits_for_this_session(source)? {
             return Ok(false);
         }
-        sleep(PAUSE_MS);
+        wait::pause(REPLICA_APPLY_POLL_INTERVAL);
     }
     Ok(true)
 }
@@ -186,11 +194,11 @@ fn held_of(table: TableId) -> Result<Vec<Held>, Report> {
     Ok(local::all()?.into_iter().filter(|held| Some(held.group) == group).collect())
 }
 
-/// Before changes of a leaf are brought into its replica. They may be of a shape that this node has
-/// prepared and not committed yet, and are applied anew then.
-pub fn wait_for_shape(leaf: &str) -> Result<(), Report> {
+/// Locks the definition of a leaf's replica before changes are applied. They may need a schema change that is only
+/// prepared on this node. If the replicas have changed, this fails, and the changes are applied again.
+pub fn wait_for_definition(leaf: &str) -> Result<(), Report> {
     if let Some(leaf) = LeafName::parse(leaf) {
-        lock_shape(leaf.table, pg_sys::ShareLock);
+        lock_definition(leaf.table, pg_sys::ShareLock);
     }
     match local::have_changed() {
         false => Ok(()),
@@ -201,9 +209,8 @@ pub fn wait_for_shape(leaf: &str) -> Result<(), Report> {
     }
 }
 
-/// Until the transaction ends. It stands for tables that other transactions cannot see yet, too.
-fn lock_shape(table: TableId, mode: u32) {
+/// Locks the definition of a table's replicas until the transaction ends, even of those that others cannot see yet.
+fn lock_definition(table: TableId, mode: u32) {
     let class = find_catalog(c"held_replica").unwrap_or_default();
-    // SAFETY: a guarded call that answers to cancel and to `lock_timeout`; any OID can be locked.
-    unsafe { pg_sys::LockDatabaseObject(class, (table.0 as u32).into(), 0, mode as i32) }
+    locks::lock_object(class, (table.0 as u32).into(), mode);
 }

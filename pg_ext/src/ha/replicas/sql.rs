@@ -1,4 +1,4 @@
-//! The SQL-callable functions.
+//! The SQL-callable functions of replicas, and the changes that they make on all nodes.
 
 use cluster::ddl::{DroppedReplicas, NodeCommand};
 use cluster::jobs::JobKind;
@@ -10,8 +10,8 @@ use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
-use super::reconciler::{may_have_replicas, want};
-use super::{let_go, local};
+use super::reconciler::{may_have_replicas, set_wanted_count};
+use super::{drop_replicas, local};
 use crate::catalog::replica_levels::levels;
 use crate::catalog::{queries, ranges, registry};
 use crate::jobs;
@@ -25,7 +25,7 @@ fn set_replevel(rel: pg_sys::Oid, replevel: i32) {
     set_level(rel, replevel).or_raise();
 }
 
-/// Has other nodes keep so many replicas of each partition of a table.
+/// Sets the number of replicas for each partition of a table's colocation group.
 pub fn set_level(rel: pg_sys::Oid, level: i32) -> Result<(), Report> {
     let count =
         u16::try_from(level).ok().filter(|count| *count <= MAX_REPLICAS).ok_or_else(|| {
@@ -47,7 +47,7 @@ pub fn set_level(rel: pg_sys::Oid, level: i32) -> Result<(), Report> {
     keep(group, count)
 }
 
-/// Has all nodes know how many replicas there are to be. The transaction changes the schema.
+/// Sets the number of replicas of a group and its unique keys on all nodes. The transaction must hold the DDL lock.
 pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
     // A table cannot be written without the values of its unique keys.
     let of_keys = queries::look_up::<Vec<i64>>(
@@ -69,12 +69,12 @@ pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
 }
 
 fn want_everywhere(group: TableId, count: u16) -> Result<(), Report> {
-    want(group, count)?;
+    set_wanted_count(group, count)?;
     send::send_to_all(&NodeCommand::WantReplicas { group, count })
 }
 
-/// Whether a job is to go on that makes a replica. One by hand may be the group's first, of which all nodes
-/// are told.
+/// Whether a job that builds a replica should continue. A manually requested replica may be the group's first; the
+/// group is then registered on all nodes.
 pub fn is_wanted(group: TableId, is_by_hand: bool) -> Result<bool, Report> {
     if registry()?.placement(group).is_none() {
         return Ok(false);
@@ -124,14 +124,14 @@ fn drop_replica(part_name: &str, node: i32) {
     dropped().or_raise();
 }
 
-/// In the running transaction, which changes the schema.
+/// Drops replicas on all nodes. The current transaction must hold the DDL lock.
 pub fn drop_everywhere(dropped: DroppedReplicas) -> Result<(), Report> {
     check_sources(&dropped)?;
-    let_go(&dropped)?;
+    drop_replicas(&dropped)?;
     send::send_to_all(&NodeCommand::DropReplicas(dropped))
 }
 
-/// The replicas of a partition whose node is down may be all that is left of it.
+/// Refuses to drop the replicas of a partition whose node is down: they may be all that is left of it.
 fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
     let registry = registry()?;
     let placement = registry.placement(dropped.group).unwrap_or_default();
@@ -152,13 +152,12 @@ fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
     .hint("Try again in a few seconds. If it is down for longer, start it, or remove it with shardman.rm_node()."))
 }
 
-/// Before a change of a group's tables that replicas cannot follow. They are made anew, as many as the
-/// group is to have.
+/// Drops a group's replicas before a schema change that they cannot follow. The wanted number is rebuilt afterwards.
 pub fn before_change(group: TableId) -> Result<(), Report> {
     drop_for_change(DroppedReplicas { group, partition: None, node: None })
 }
 
-/// The same for some of them.
+/// Drops some replicas before a schema change, with a warning if they will not be rebuilt.
 pub fn drop_for_change(dropped: DroppedReplicas) -> Result<(), Report> {
     const ANY: &str = "SELECT true FROM shardman.replicas AS r
                             JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) r.rel::pg_catalog.oid
@@ -170,7 +169,7 @@ pub fn drop_for_change(dropped: DroppedReplicas) -> Result<(), Report> {
             PgLogLevel::WARNING,
             PgSqlErrorCode::ERRCODE_WARNING,
             "replicas that were made by hand are dropped",
-            "Only those that shardman.set_replevel() asks for are made anew after a change of their tables."
+            "Only those that shardman.set_replevel() asks for are rebuilt after a change of their tables."
         );
     }
     drop_everywhere(dropped)
@@ -179,10 +178,10 @@ pub fn drop_for_change(dropped: DroppedReplicas) -> Result<(), Report> {
 #[pg_extern(sql = false)]
 fn list_replica_holders() -> TableIterator<'static, (name!(node_id, i32), name!(in_sync, Vec<i32>))>
 {
-    let holders = match log_client::ask(&Request::ReplicaNodes).or_raise() {
-        Response::ReplicaNodes(holders) => holders,
-        _ => Vec::new(),
+    let replica_nodes = match log_client::ask(&Request::ReplicaNodes).or_raise() {
+        Response::ReplicaNodes(replica_nodes) => replica_nodes,
+        _ => jobs::log::unexpected_response().raise(),
     };
     let ids = |of: ReplicaNodes| of.in_sync.into_iter().map(|node| node.0 as i32).collect();
-    TableIterator::new(holders.into_iter().map(move |(node, _, of)| (node.0 as i32, ids(of))))
+    TableIterator::new(replica_nodes.into_iter().map(move |(node, _, of)| (node.0 as i32, ids(of))))
 }

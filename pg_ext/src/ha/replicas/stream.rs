@@ -1,16 +1,14 @@
 //! A stream of changes from a node whose partitions have replicas here.
 #![allow(unsafe_code)]
 
-use pg::clock;
 use std::ptr::null_mut;
 use std::time::Duration;
 
 use cluster::environment;
 use cluster::rebalance::Lsn;
-use pg::Report;
-use pg::compat;
 use pg::compat::walreceiver::{self, Receiving};
 use pg::strings::text_of;
+use pg::{Report, clock, compat};
 use pgrx::prelude::*;
 
 use super::output;
@@ -19,31 +17,31 @@ use crate::node::address::Address;
 use crate::node::credential::credentials;
 use crate::node::session_kind::NODE_ROLE;
 
-/// An open one.
+/// An open replication connection to a source.
 pub struct Stream {
     connection: Receiving,
-    /// Whether it comes from this extension's output plugin.
+    /// Whether the slot uses this extension's output plugin, which sends messages in batches.
     sends_together: bool,
-    /// What was confirmed last.
+    /// The last position that was confirmed to the source.
     confirmed: Lsn,
-    /// For the connection's socket; null before there was nothing to receive.
+    /// The wait set for the connection's socket; null until a read first finds nothing.
     wait: *mut pg_sys::WaitEventSet,
 }
 
-/// What comes from there.
+/// A message from the source.
 pub enum Message<'a> {
-    /// Of the output plugin.
+    /// One message of the output plugin.
     Change(&'a [u8]),
-    /// Several of them, one behind the other.
+    /// A batch of messages of the output plugin.
     Changes(&'a [u8]),
     /// Nothing is left to be sent before this position.
     Reached(Lsn),
-    /// Nothing, for the moment.
+    /// No message is available now.
     None,
 }
 
 impl Stream {
-    /// Has a member send what a slot has from a position on. In a transaction.
+    /// Starts streaming from a slot of `member` at position `from`. Needs a transaction.
     pub fn open(member: &Member, slot: &str, plugin: &str, from: Lsn) -> Result<Stream, Report> {
         let address = Address::parse(&member.connstr)?;
         let user = NODE_ROLE.to_string_lossy();
@@ -57,7 +55,7 @@ impl Stream {
             );
             match walreceiver::connect(&conninfo, slot) {
                 Ok(connection) => {
-                    // Closes it whatever comes next.
+                    // From here on, dropping the stream closes the connection.
                     let (confirmed, wait) = (Lsn::default(), null_mut());
                     let sends_together = plugin == output::PLUGIN;
                     let stream = Stream { connection, sends_together, confirmed, wait };
@@ -65,7 +63,7 @@ impl Stream {
                         last_error = problem;
                         break;
                     }
-                    // SAFETY: it has just been opened.
+                    // SAFETY: the connection is open and not yet streaming.
                     unsafe { walreceiver::start(connection, slot, from.0) };
                     return Ok(stream);
                 }
@@ -86,18 +84,18 @@ impl Stream {
         let major = unsafe { walreceiver::major_version(self.connection) };
         let mut sql = environment::set_statements(major);
         for name in [c"TimeZone", c"lc_monetary"] {
-            // SAFETY: guarded; both settings exist, and the value is copied at once.
+            // SAFETY: both settings exist, and the value is copied at once.
             let value = unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) };
             sql += &environment::set_statement((&name.to_string_lossy(), &value));
             sql += ";";
         }
-        // SAFETY: as above; `open` starts streaming after this.
+        // SAFETY: the connection is open, and `open` starts streaming only afterwards.
         unsafe { walreceiver::execute(self.connection, &sql) }
     }
 
-    /// The next message that has come.
+    /// Returns the next message without waiting.
     pub fn receive(&mut self) -> Result<Message<'_>, Report> {
-        // SAFETY: it streams; the bytes are borrowed from this.
+        // SAFETY: the connection is streaming, and the returned bytes borrow `self` until the next call.
         let message = unsafe { walreceiver::receive(self.connection) }.map_err(lost)?;
         let bytes = match message {
             Ok(bytes) => bytes,
@@ -107,7 +105,7 @@ impl Stream {
             }
         };
         match bytes {
-            // Where it begins, where the WAL ends, and the time.
+            // The header has the start position, the end of the WAL, and the time.
             [b'w', rest @ ..] if rest.len() >= 24 => match self.sends_together {
                 true => Ok(Message::Changes(&rest[24..])),
                 false => Ok(Message::Change(&rest[24..])),
@@ -125,7 +123,7 @@ impl Stream {
             return;
         }
         let nobody = null_mut();
-        // SAFETY: guarded calls; the set is freed with the connection, whose socket stays the same.
+        // SAFETY: the set has room for three events. It is freed with the connection, whose socket stays the same.
         unsafe {
             self.wait = compat::create_wait_event_set(3);
             let add = |events: u32, socket: i32, latch: *mut pg_sys::Latch| {
@@ -137,9 +135,9 @@ impl Stream {
         }
     }
 
-    /// Waits until something has come, or for this time.
+    /// Waits for a message, at most for `time`.
     pub fn wait(&mut self, time: Duration) {
-        // SAFETY: a set of this process; room for one event.
+        // SAFETY: `receive` created the set when it returned `Message::None`; `event` has room for one event.
         unsafe {
             let (mut event, millis) = (std::mem::zeroed(), time.as_millis() as i64);
             let reason = pg_sys::PG_WAIT_EXTENSION;
@@ -149,21 +147,21 @@ impl Stream {
         pgrx::check_for_interrupts!();
     }
 
-    /// Tells the node that everything up to a position is on disk here.
+    /// Confirms to the source that everything up to `until` is on disk here.
     pub fn confirm(&mut self, until: Lsn) {
         self.confirmed = self.confirmed.max(until);
         let at = self.confirmed.0.to_be_bytes();
         let now = clock::timestamp().to_be_bytes();
         // Written, on disk, applied: for a commit they mean the same.
         let message = [b"r".as_slice(), &at, &at, &at, &now, &[0]].concat();
-        // SAFETY: it streams.
+        // SAFETY: the connection has been streaming since `open`.
         unsafe { walreceiver::send(self.connection, &message) }
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // SAFETY: nobody else has them.
+        // SAFETY: the stream owns the wait set and the connection, and neither is used again.
         unsafe {
             if !self.wait.is_null() {
                 pg_sys::FreeWaitEventSet(self.wait);

@@ -1,14 +1,13 @@
-//! Clients are not served while another server may have this node's place.
+//! Fencing: clients are refused while another server may have been promoted in this node's place.
 //!
-//! One that names several hosts (`target_session_attrs=read-write`) goes on to the next where
-//! new sessions are said to be read-only; so this is said at the login, and taken back for
-//! sessions that may stay.
+//! A client that names several hosts (`target_session_attrs=read-write`) tries the next one if its new session is
+//! read-only. So a fenced server reports that at login, and reverts it for sessions that may stay.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
-use pg::Report;
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 
 use crate::node::serving::{is_fenced, wait_for_return};
@@ -17,7 +16,7 @@ use crate::node::session_kind::is_node_session;
 type LoginHook = Option<unsafe extern "C-unwind" fn(port: *mut pg_sys::Port, status: c_int)>;
 
 unsafe extern "C" {
-    /// PostgreSQL's, called when a client has logged in.
+    /// PostgreSQL's hook, which is called when a client has logged in.
     static mut ClientAuthentication_hook: LoginHook;
 }
 
@@ -29,7 +28,7 @@ thread_local! {
     static IS_REPORTED_READ_ONLY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Looks at all logins.
+/// Installs the login hook.
 pub fn watch_logins() {
     // SAFETY: hooks are set while the postmaster loads libraries.
     unsafe {
@@ -38,7 +37,7 @@ pub fn watch_logins() {
     }
 }
 
-/// A plain-old frame.
+/// Reports a new session as read-only if this server is fenced. A frame without destructors.
 unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
     // SAFETY: the arguments are PostgreSQL's own; the variable is this backend's, and is sent to
     // the client when the login is over.
@@ -53,20 +52,19 @@ unsafe extern "C-unwind" fn at_login(port: *mut pg_sys::Port, status: c_int) {
     }
 }
 
-/// Whether a statement has to be looked at. Raises nothing.
+/// Whether statements must go through [`refuse_clients`]. Raises no error.
 pub fn is_watched() -> bool {
     is_fenced() || IS_REPORTED_READ_ONLY.get()
 }
 
-/// Refuses a statement of a client. Other nodes are served, for they decide who has the
-/// place, and so are superusers, who may want to know.
+/// Refuses a client's statement while this server is fenced. Other nodes are served, because they decide the failover,
+/// and so are superusers, who may want to investigate.
 pub fn refuse_clients() -> Result<(), Report> {
-    // SAFETY: reads of backend variables, and a look-up in a transaction.
+    // SAFETY: only this process's main thread writes the variable, and a transaction is open for the lookup.
     let is_client =
         unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND && !pg_sys::superuser() };
-    // SAFETY: reads a backend variable. A transaction's own snapshot would be older than the return.
-    let takes_new_snapshot =
-        unsafe { pg_sys::XactIsoLevel < pg_sys::XACT_REPEATABLE_READ as c_int };
+    // A transaction-wide snapshot would be older than the node's return.
+    let takes_new_snapshot = transaction::isolation() < pg_sys::XACT_REPEATABLE_READ;
     if is_client && takes_new_snapshot && !is_node_session() {
         wait_for_return();
     }
@@ -86,8 +84,7 @@ pub fn refuse_clients() -> Result<(), Report> {
 /// Gives the session the default that its server, database, role and client have chosen. At the login only the
 /// server's was known.
 fn take_back_read_only() {
-    // SAFETY: a guarded call, which returns a static string for a boolean setting; variables of this backend, before its
-    // first statement runs.
+    // SAFETY: a boolean setting's reset value is a static string. This backend's first statement has not run yet.
     unsafe {
         let default = pg_sys::GetConfigOptionResetString(c"default_transaction_read_only".as_ptr());
         pg_sys::DefaultXactReadOnly = CStr::from_ptr(default) == c"on";

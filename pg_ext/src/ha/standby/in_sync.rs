@@ -1,5 +1,5 @@
-//! The side of the node's server: commits wait for its standby and for nodes with replicas of its
-//! partitions, and the log knows whether they do.
+//! The primary's side: makes commits wait for its *followers*, which are its standby and its replica nodes, and records
+//! in the metadata log which of them are in sync.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -17,30 +17,32 @@ use pg::{Report, compat};
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
-use crate::ha::replicas::{self, holder_of, name_of};
+use crate::ha::replicas::{self, name_of, replica_node_of};
 use crate::node::identity::my_identity_if_any;
 use crate::node::worker::LastError;
 use crate::node::{incarnation, log_client, serving, unconfirmed_commits};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::transfer;
 
-/// Between two looks if the node has a standby, and if it has none.
-const INTERVAL: Duration = Duration::from_millis(250);
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two questions for the standby's version, and for the answer: commits may wait meanwhile.
-const ASKED_EVERY: Duration = Duration::from_secs(10);
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
-/// Longer than between two looks.
-const FENCE_DURATION: Duration = Duration::from_secs(10);
+/// Interval of a node's checks whether its standby and its replica nodes are in sync.
+const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a node without standby and replica nodes checks for new ones.
+const FOLLOWER_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a standby with an older release is asked for its version.
+const STANDBY_VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for a primary's queries on its standby, during which commits may be waiting.
+const STANDBY_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a server fences itself each time it finds that it was replaced; longer than the interval of that check.
+const REPLACED_SERVER_FENCE_DURATION: Duration = Duration::from_secs(10);
 
-/// What one look leaves to the next.
+/// The state that is kept between two checks of this node's followers.
 pub struct Watch {
-    looked: Option<Instant>,
+    last_check: Option<Instant>,
     interval: Duration,
     last_error: LastError,
-    /// Whether the node could have lost its place at the last look.
+    /// Whether, at the last check, another server could have been promoted in this one's place.
     is_cut_off: bool,
-    /// Where the WAL ended at the last look.
+    /// The end of the flushed WAL at the last check.
     written: u64,
     seen: HashMap<String, SeenBefore>,
     last_note: u64,
@@ -50,24 +52,24 @@ pub struct Watch {
     asked: Option<Instant>,
 }
 
-/// Of one follower.
+/// What earlier checks have found about one follower.
 struct SeenBefore {
     waits_since: Option<u64>,
-    /// When it last had all that had been written at the look before.
+    /// When the follower last had all WAL that had been written at the preceding check.
     confirmed: Instant,
 }
 
 impl Default for Watch {
     fn default() -> Self {
         Watch {
-            looked: None,
-            interval: IDLE_INTERVAL,
+            last_check: None,
+            interval: FOLLOWER_IDLE_CHECK_INTERVAL,
             last_error: LastError::default(),
             is_cut_off: false,
             written: 0,
             seen: HashMap::new(),
             last_note: 0,
-            // An earlier process may have sent one.
+            // An earlier process may have sent a proposal whose outcome is unknown.
             is_note_open: true,
             reads: LogVersion::default(),
             asked: None,
@@ -78,18 +80,19 @@ impl Default for Watch {
 /// What the log knows of this node's followers.
 struct Known {
     standby: Option<Standby>,
-    holders: ReplicaNodes,
-    /// The names of the streams to them, and whether they bring rows of partitions.
+    replica_nodes: ReplicaNodes,
+    /// The names of the streams to replica nodes, and whether each publishes partitions.
     streams: Vec<(String, bool)>,
 }
 
 impl Known {
-    /// Names, whether commits are to wait for them, and whether the log calls them in sync.
+    /// Each follower's name, whether commits should wait for it, and whether the log has it as in sync.
     fn followers(&self) -> Vec<(&str, bool, bool)> {
         let standby = self.standby.iter();
         let standby = standby.map(|standby| (standby.name.as_str(), true, standby.is_in_sync));
-        let is_in_sync =
-            |name: &str| holder_of(name).is_some_and(|it| self.holders.in_sync.contains(&it));
+        let is_in_sync = |name: &str| {
+            replica_node_of(name).is_some_and(|it| self.replica_nodes.in_sync.contains(&it))
+        };
         let streams = self.streams.iter();
         let streams =
             streams.map(|(name, is_wanted)| (name.as_str(), *is_wanted, is_in_sync(name)));
@@ -104,26 +107,27 @@ struct Stream {
 }
 
 impl Watch {
-    /// Does what is due, and says when something may be due again.
+    /// Checks the followers if that is due, and returns the time until the next check.
     pub fn look_after(&mut self) -> Duration {
-        // Asked once: time goes on between two looks at it.
-        let waited = self.looked.map(|looked| looked.elapsed());
+        // The clock is read only once, since it advances between two reads.
+        let waited = self.last_check.map(|last_check| last_check.elapsed());
         if let Some(rest) = waited.and_then(|waited| self.interval.checked_sub(waited))
             && !rest.is_zero()
         {
             return rest;
         }
-        self.looked = Some(Instant::now());
-        let done = in_transaction(|| self.look());
+        self.last_check = Some(Instant::now());
+        let done = in_transaction(|| self.check_followers());
         let has_followers = self.last_error.note("could not look after this node's standby", done);
         if let Some(has_followers) = has_followers {
-            self.interval = if has_followers { INTERVAL } else { IDLE_INTERVAL };
+            self.interval =
+                if has_followers { FOLLOWER_CHECK_INTERVAL } else { FOLLOWER_IDLE_CHECK_INTERVAL };
         }
         self.interval
     }
 
-    /// Whether the node has followers.
-    fn look(&mut self) -> Result<bool, Report> {
+    /// Checks the followers and takes the next step. Returns whether there are any.
+    fn check_followers(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else {
             serving::note_follower_in_sync(false);
             return Ok(false);
@@ -139,19 +143,19 @@ impl Watch {
         serving::note_standby(!followers.is_empty());
         if !followers.is_empty() && unconfirmed_commits::may_lack_commits() {
             // Followers confirm their position only when they receive something.
-            transfer::flush_all();
+            transfer::flush_wal();
         }
-        // SAFETY: the setting's value, copied at once.
+        // SAFETY: the setting's value is a C string, which is copied at once.
         let names = unsafe { text_of(pg_sys::SyncRepStandbyNames) };
-        // SAFETY: reads shared memory. What is not on disk here is not sent.
+        // SAFETY: the function accepts null for the timeline. Only flushed WAL is sent.
         let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
         let mut seen = Vec::with_capacity(followers.len());
         self.seen.retain(|name, _| followers.iter().any(|(it, ..)| it == name));
         for follower in &followers {
-            let mut follower = self.see(*follower, written)?;
-            if let Some(holder) = holder_of(follower.name) {
+            let mut follower = self.observe(*follower, written)?;
+            if let Some(replica_node) = replica_node_of(follower.name) {
                 follower.is_leased =
-                    replicas::watch_lease(holder, may_be_leased(&names, &follower));
+                    replicas::watch_lease(replica_node, may_be_leased(&names, &follower));
             }
             seen.push(follower);
         }
@@ -159,7 +163,7 @@ impl Watch {
         if let Some(standby) = &known.standby
             && seen.first().is_some_and(|standby| standby.flushed.is_some())
         {
-            self.note_version(standby);
+            self.poll_version(standby);
             seen[0].has_news = self.reads > standby.reads;
         }
         let is_note_open = self.is_note_open;
@@ -181,7 +185,7 @@ impl Watch {
         Ok(!followers.is_empty())
     }
 
-    fn see<'a>(
+    fn observe<'a>(
         &mut self,
         (name, is_wanted, is_in_sync): (&'a str, bool, bool),
         written: u64,
@@ -212,9 +216,10 @@ impl Watch {
 
     /// Asks a standby that may have an earlier version than this server what it has now. One that
     /// does not answer is asked again later.
-    fn note_version(&mut self, standby: &Standby) {
+    fn poll_version(&mut self, standby: &Standby) {
         self.reads = self.reads.max(standby.reads);
-        if self.reads >= LogVersion::OURS || self.asked.is_some_and(|at| at.elapsed() < ASKED_EVERY)
+        if self.reads >= LogVersion::OURS
+            || self.asked.is_some_and(|at| at.elapsed() < STANDBY_VERSION_CHECK_INTERVAL)
         {
             return;
         }
@@ -222,7 +227,7 @@ impl Watch {
         let answer = AutonomousConnection::open_session_within(
             &standby.connstr,
             "the standby",
-            ANSWERS_WITHIN,
+            STANDBY_PROBE_TIMEOUT,
         )
         .and_then(|mut session| session.value("SELECT library FROM shardman.version_info()"));
         if let Ok(release) = answer {
@@ -234,16 +239,16 @@ impl Watch {
         let Some(identity) = my_identity_if_any()? else { return Ok(()) };
         let (node, incarnation) = (identity.node_id, incarnation::current_incarnation());
         let noted = known.standby.as_ref().map_or(0, |standby| standby.note);
-        self.last_note = self.last_note.max(noted).max(known.holders.note) + 1;
+        self.last_note = self.last_note.max(noted).max(known.replica_nodes.note) + 1;
         self.is_note_open = true;
         let (note, reads) = (self.last_note, self.reads);
         let is_standby = known.standby.as_ref().is_some_and(|standby| standby.name == name);
-        let command = match holder_of(name).filter(|_| !is_standby) {
-            Some(holder) => {
-                let mut in_sync = known.holders.in_sync.clone();
+        let command = match replica_node_of(name).filter(|_| !is_standby) {
+            Some(replica_node) => {
+                let mut in_sync = known.replica_nodes.in_sync.clone();
                 match is_in_sync {
-                    true => in_sync.insert(holder),
-                    false => in_sync.remove(&holder),
+                    true => in_sync.insert(replica_node),
+                    false => in_sync.remove(&replica_node),
                 };
                 MetadataCommand::Replicas {
                     node,
@@ -276,34 +281,34 @@ impl Watch {
     }
 }
 
-/// None while the node has not been recognised, or if another server has its place.
+/// Reads this node's followers; `None` while this server has not been recognised, or if it has been replaced.
 fn known(me: NodeId) -> Result<Option<Known>, Report> {
     let standbys = match log_client::try_ask(&Request::Standbys)? {
         Ok(Response::Standbys(standbys)) => standbys,
         Err(RaftError::EarlierIncarnation { .. } | RaftError::Copy { .. }) => {
-            // For good: commits go on waiting for the standby that was, which confirms none.
-            serving::fence_clients(FENCE_DURATION);
+            // This is permanent: commits keep waiting for the former standby, which confirms none.
+            serving::fence_clients(REPLACED_SERVER_FENCE_DURATION);
             return Ok(None);
         }
         _ => return Ok(None),
     };
-    let holders = match log_client::try_ask(&Request::ReplicaNodes)? {
-        Ok(Response::ReplicaNodes(holders)) => holders,
+    let replica_nodes = match log_client::try_ask(&Request::ReplicaNodes)? {
+        Ok(Response::ReplicaNodes(replica_nodes)) => replica_nodes,
         _ => return Ok(None),
     };
     let standby = standbys.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
-    let holders = holders.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
-    let (holders, mut streams) = (holders.unwrap_or_default(), replicas::streams()?);
-    for holder in &holders.in_sync {
-        if !streams.iter().any(|(name, _)| holder_of(name) == Some(*holder)) {
-            // It receives nothing any more, which the log has to hear.
-            streams.push((name_of(*holder, 0), false));
+    let replica_nodes = replica_nodes.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
+    let (replica_nodes, mut streams) = (replica_nodes.unwrap_or_default(), replicas::streams()?);
+    for replica_node in &replica_nodes.in_sync {
+        if !streams.iter().any(|(name, _)| replica_node_of(name) == Some(*replica_node)) {
+            // The node's stream is gone, so it must be recorded as out of sync.
+            streams.push((name_of(*replica_node, 0), false));
         }
     }
-    Ok(Some(Known { standby, holders, streams }))
+    Ok(Some(Known { standby, replica_nodes, streams }))
 }
 
-/// None unless one server of this name receives changes as they are written.
+/// The state of replication to a follower; `None` unless exactly one server of this name is streaming.
 fn stream_to(name: &str) -> Result<Option<Stream>, Report> {
     let row = Spi::connect(|client| {
         let rows = client.select(
@@ -325,8 +330,11 @@ fn stream_to(name: &str) -> Result<Option<Stream>, Report> {
 
 /// Fails unless the registered standby has the WAL that was confirmed in its name, which another server may have, too.
 fn check_has_received(standby: &Standby, confirmed: u64) -> Result<(), Report> {
-    let mut session =
-        AutonomousConnection::open_session_within(&standby.connstr, "the standby", ANSWERS_WITHIN)?;
+    let mut session = AutonomousConnection::open_session_within(
+        &standby.connstr,
+        "the standby",
+        STANDBY_PROBE_TIMEOUT,
+    )?;
     let has_it = session.value(&format!(
         "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0' >= {confirmed}
                 AND EXISTS (SELECT FROM pg_stat_wal_receiver)"
@@ -351,8 +359,7 @@ fn set_names(names: Option<&str>) -> Result<(), Report> {
         None => "ALTER SYSTEM RESET synchronous_standby_names".to_owned(),
     };
     let sql = CString::new(sql).unwrap_or_default();
-    // SAFETY: one statement of that kind, parsed in this transaction's memory. The postmaster
-    // has everybody read the files again.
+    // SAFETY: `sql` is one ALTER SYSTEM statement, parsed in this transaction's memory. SIGHUP only causes a reload.
     unsafe {
         let parsed = pg_sys::pg_parse_query(sql.as_ptr());
         let raw: *mut pg_sys::RawStmt = pg_sys::list_nth(parsed, 0).cast();

@@ -1,15 +1,12 @@
-//! A node's standby: a streaming standby of its server that takes the node's place when
-//! the log has marked the node down.
+//! A node's standby: a streaming standby of its server that is promoted when the log has marked the node down.
 //!
-//! One background worker (`crate::keeper`) does both sides. On a node's server (`in_sync`) it
-//! has commits wait for the standby, tells the log whether they do, and ends clients' sessions
-//! when another server may get the place. On a standby (`taking_over`) it asks the other nodes
-//! for the place, and promotes the server when the log has given it. What to do when is in
-//! `cluster::standby_sync` and `cluster::metadata`; the rest of the way is that of every copy
-//! that takes a node's place.
+//! One background worker (`crate::workers::supervisor`) runs both sides. On the primary (`in_sync`) it makes commits
+//! wait for the standby, records in the log whether they do, and ends clients' sessions when a failover is possible
+//! (`fence`). On a standby (`promotion`) it asks the other nodes for permission, and promotes the server when the log
+//! has granted it. The decisions are in `cluster::standby_sync` and `cluster::metadata`. After that the server proceeds
+//! like any restored server that replaces a node's.
 //!
-//! The wait of a commit (`commits`) is kept from ending early (`interrupts`, `unconfirmed`) and from
-//! never ending (`catalog_locks`).
+//! The wait of a commit is in `crate::txn::sync_commit`.
 
 mod fence;
 mod in_sync;

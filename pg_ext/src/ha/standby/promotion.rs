@@ -1,4 +1,4 @@
-//! The side of the standby: it asks for its node's place, and promotes itself when it has it.
+//! The standby's side of a failover: it asks to replace its node's server, and promotes itself when the log agrees.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -19,22 +19,21 @@ use crate::node::{incarnation, worker};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
 
-/// Between two questions.
-const INTERVAL: Duration = Duration::from_millis(250);
-/// For logging in to a node, and for its answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Interval at which a standby asks whether it may be promoted.
+const STANDBY_PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for a standby to connect to another node, and for that node's answer.
+const STANDBY_PROMOTION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns when this server is no standby any more; false if it is stopped before.
+/// Waits until this server is promoted. Returns false if it is shut down first.
 pub fn until_promoted() -> bool {
     let (mut candidate, mut has_place) = (Candidate::default(), false);
     while is_standby() {
-        if !worker::wait(INTERVAL) {
+        if !worker::wait(STANDBY_PROMOTION_POLL_INTERVAL) {
             return false;
         }
         worker::reread_settings();
         if !has_place {
-            // Most often an error says that the node that was asked is gone; the next one is
-            // asked then.
+            // Usually an error means that the node that was asked is down. The next one is asked then.
             match in_transaction(|| candidate.ask()) {
                 Ok(answer) => has_place = answer,
                 Err(_) => candidate.sessions = AutonomousPool::default(),
@@ -43,7 +42,7 @@ pub fn until_promoted() -> bool {
                 log!("shardman: this standby takes the place of its node");
             }
         }
-        // Again until it is done.
+        // The request is repeated until recovery has ended.
         if has_place && let Err(error) = promote() {
             warning!("shardman: could not promote this server: {error}");
         }
@@ -71,44 +70,48 @@ impl Candidate {
         let turn = self.tried;
         self.tried += 1;
         let Some(session) = session(&mut self.sessions, node, turn)? else { return Ok(false) };
-        // One that was drawn may have been given the place: an answer was lost, or the server
-        // was started again.
-        if incarnation::drawn_incarnation().map_err(cannot_begin)?.is_none() {
+        // The log may have accepted an incarnation that was drawn earlier, before a lost answer or a restart.
+        if incarnation::drawn_incarnation().map_err(incarnation_file_error)?.is_none() {
             let may = session.value(&format!("SELECT shardman.may_take_place({node}, {name})"))?;
             if may != "t" {
                 self.tried = turn;
                 return Ok(false);
             }
         }
-        let incarnation = incarnation::draw_incarnation().map_err(cannot_begin)?;
+        let incarnation = incarnation::draw_incarnation().map_err(incarnation_file_error)?;
         let sql = format!("SELECT shardman.take_place({node}, {name}, {})", incarnation.0);
         let is_given = session.value(&sql)? == "t";
         self.tried = turn;
         if !is_given {
-            incarnation::forget_drawn_incarnation().map_err(cannot_begin)?;
+            incarnation::forget_drawn_incarnation().map_err(incarnation_file_error)?;
         }
         Ok(is_given)
     }
 }
 
-/// With one of the other nodes, in turns.
+/// A connection to one of the other nodes, which `turn` selects round-robin.
 fn session(
     sessions: &mut AutonomousPool,
     me: NodeId,
     turn: usize,
 ) -> Result<Option<&mut AutonomousConnection>, Report> {
-    // What the node's server has written since.
+    // The primary may have changed the list of members.
     forget_registry();
     let registry = registry()?;
     let others: Vec<_> = registry.members().iter().filter(|member| member.id != me).collect();
     let Some(member) = others.get(turn % others.len().max(1)) else { return Ok(None) };
     let open = |it: &Member| {
-        AutonomousConnection::open_session_within(&it.connstr, &it.name, ANSWER_WITHIN)
+        AutonomousConnection::open_session_within(
+            &it.connstr,
+            &it.name,
+            STANDBY_PROMOTION_QUERY_TIMEOUT,
+        )
     };
     sessions.get(member, open).map(Some)
 }
 
-fn cannot_begin(error: std::io::Error) -> Report {
+/// The error for a failed access to the file with the drawn incarnation.
+pub fn incarnation_file_error(error: std::io::Error) -> Report {
     Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not enter a start of the server in a file")
         .detail(error.to_string())
 }
@@ -117,10 +120,10 @@ fn data_directory() -> PathBuf {
     folder().parent().map(Into::into).unwrap_or_default()
 }
 
-/// As pg_promote() does.
+/// Requests the promotion of this server, as `pg_promote()` does.
 fn promote() -> std::io::Result<()> {
     File::create(data_directory().join("promote"))?;
-    // SAFETY: the postmaster looks for the file at this signal.
+    // SAFETY: `kill` takes no pointer. At this signal the postmaster checks for the file.
     match unsafe { libc::kill(pg_sys::PostmasterPid, libc::SIGUSR1) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),

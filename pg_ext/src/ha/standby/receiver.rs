@@ -1,14 +1,13 @@
 //! The name under which a standby receives WAL.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 
 use cluster::conninfo;
 use pg::Report;
-use pg::strings::text_of;
+use pg::guc::read_setting;
 use pgrx::prelude::*;
 
-/// As PostgreSQL's own receiver chooses it.
+/// The `application_name` of this server's WAL receiver, chosen as PostgreSQL does.
 pub fn name() -> Result<String, Report> {
     let conninfo = setting(c"primary_conninfo");
     let named = if conninfo.starts_with("postgres") && conninfo.contains("://") {
@@ -28,9 +27,5 @@ pub fn name() -> Result<String, Report> {
 }
 
 fn setting(name: &CStr) -> String {
-    // SAFETY: the value of a setting that exists, copied at once.
-    unsafe {
-        let value = pg_sys::GetConfigOption(name.as_ptr(), true, false);
-        if value.is_null() { String::new() } else { text_of(value) }
-    }
+    read_setting(name).map(|(_, value)| value).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The SQL-callable functions.
+//! The SQL-callable functions of standbys.
 
 use std::time::Duration;
 
@@ -11,15 +11,17 @@ use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
+use super::promotion::incarnation_file_error;
 use super::{receiver, switchover};
 use crate::catalog::{Member, registry};
+use crate::jobs::log::unexpected_response;
 use crate::node::address::Address;
 use crate::node::incarnation;
 use crate::node::log_client::{self, propose};
 use crate::rpc::autonomous::AutonomousConnection;
 
-/// For logging in to a server, and for its answers.
-const BOUND: Duration = Duration::from_secs(3);
+/// Timeout for connecting to a server, and for its answers, in the SQL functions that manage standbys.
+pub const STANDBY_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[pg_extern(sql = false)]
 fn add_standby(node: i32, connstr: &str) {
@@ -82,8 +84,7 @@ fn may_take_place(node: i32, name: &str) -> bool {
     })
 }
 
-/// Has the log give the node's place to the standby that asks, which will live this life.
-/// False if the log refuses.
+/// Proposes that the calling standby replaces the node's server, as `incarnation`. Returns false if the log refuses.
 #[pg_extern(sql = false)]
 fn take_place(node: i32, name: &str, incarnation: i64) -> bool {
     if !is_asking(node_id(node), name, incarnation).or_raise() {
@@ -98,31 +99,34 @@ fn take_place(node: i32, name: &str, incarnation: i64) -> bool {
             log!("shardman: the standby of node {node} does not get its place: {refusal}");
             false
         }
-        _ => true,
+        Response::Proposed { .. } => true,
+        _ => unexpected_response().raise(),
     }
 }
 
-/// Whether this server has drawn that life.
+/// Whether this server has drawn `incarnation` for its promotion.
 #[pg_extern(sql = false)]
 fn has_drawn(incarnation: i64) -> bool {
-    incarnation::drawn_incarnation()
-        .is_ok_and(|drawn| drawn == Some(Incarnation(incarnation as u64)))
+    let drawn = incarnation::drawn_incarnation().map_err(incarnation_file_error).or_raise();
+    drawn == Some(Incarnation(incarnation as u64))
 }
 
-/// Has this node's server let go of its clients, or take them back. Returns where its WAL
-/// ends then.
+/// Fences this server or lifts the fence, and returns the end of its WAL.
 #[pg_extern(sql = false)]
 fn step_down(steps_down: bool) -> i64 {
     switchover::step_down(steps_down).or_raise() as i64
 }
 
-/// Whether the server at the standby's address has drawn this life: another one may go by the
-/// same name. Of one that has got the place nothing is registered any more.
+/// Whether the server at the standby's address has drawn `incarnation`, since another one may use the same name. True
+/// if no such standby is registered, as after its promotion was granted.
 fn is_asking(node: NodeId, name: &str, incarnation: i64) -> Result<bool, Report> {
     let standby = all()?.into_iter().find(|(of, _, standby)| *of == node && standby.name == name);
     let Some((.., standby)) = standby else { return Ok(true) };
-    let mut session =
-        AutonomousConnection::open_session_within(&standby.connstr, "the standby", BOUND)?;
+    let mut session = AutonomousConnection::open_session_within(
+        &standby.connstr,
+        "the standby",
+        STANDBY_COMMAND_TIMEOUT,
+    )?;
     Ok(session.value(&format!("SELECT shardman.has_drawn({incarnation})"))? == "t")
 }
 
@@ -131,7 +135,11 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     let registry = registry()?;
     let member = registry.member(node).ok_or_else(|| unknown(node))?;
     let connstr = Address::parse(connstr)?.encrypted_like(&member.connstr)?.for_the_log()?;
-    let mut standby = AutonomousConnection::open_session_within(&connstr, "the standby", BOUND)?;
+    let mut standby = AutonomousConnection::open_session_within(
+        &connstr,
+        "the standby",
+        STANDBY_COMMAND_TIMEOUT,
+    )?;
     standby.check_member(member)?;
     let name = standby.value("SELECT shardman.receiver_name()")?;
     if name.contains([',', '"']) {
@@ -146,9 +154,10 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     propose(MetadataCommand::Standby { node, command })
 }
 
-/// Refused where a user or another tool decides which standbys commits wait for.
+/// Refuses a node on which a user or another tool has set `synchronous_standby_names`.
 fn check_names(member: &Member) -> Result<(), Report> {
-    let mut session = AutonomousConnection::open_member_session_within(member, BOUND)?;
+    let mut session =
+        AutonomousConnection::open_member_session_within(member, STANDBY_COMMAND_TIMEOUT)?;
     let names = session.value("SELECT pg_catalog.current_setting('synchronous_standby_names')")?;
     if names.is_empty() || is_ours(&names) {
         return Ok(());
@@ -161,11 +170,11 @@ fn check_names(member: &Member) -> Result<(), Report> {
     .hint("If another tool promotes this node's standbys, leave it to that. Otherwise reset the setting there, and call the function again."))
 }
 
-/// Nodes, how they stand, and their standbys.
+/// The nodes that have a standby, each with its state and that standby.
 pub fn all() -> Result<Vec<(NodeId, NodeState, Standby)>, Report> {
     match log_client::ask(&Request::Standbys)? {
         Response::Standbys(standbys) => Ok(standbys),
-        _ => Ok(Vec::new()),
+        _ => Err(unexpected_response()),
     }
 }
 
@@ -174,7 +183,7 @@ pub fn unknown(node: NodeId) -> Report {
     Report::new(code, format!("node {node} does not exist")).hint("Look at shardman.nodes.")
 }
 
-/// No node has a number that does not fit.
+/// Converts an argument to a node id. A negative number becomes 0, which no node has.
 fn node_id(number: i32) -> NodeId {
     NodeId(u32::try_from(number).unwrap_or(0))
 }

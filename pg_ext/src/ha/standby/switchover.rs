@@ -1,4 +1,4 @@
-//! A node's standby takes its place because somebody wants it to.
+//! Switchover and failover to a node's standby at an administrator's request.
 #![allow(unsafe_code)]
 
 use std::time::{Duration, Instant};
@@ -10,28 +10,27 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::in_sync::end_clients;
-use super::sql::{all, unknown};
+use super::sql::{STANDBY_COMMAND_TIMEOUT, all, unknown};
 use crate::catalog::{Member, registry};
+use crate::jobs::log::unexpected_response;
 use crate::node::identity::my_identity;
 use crate::node::log_client::{self, propose};
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
 
-/// For logging in to a server, and for its answers.
-const BOUND: Duration = Duration::from_secs(3);
-/// For the standby to receive the last of the node's WAL.
-const RECEIVES_WITHIN: Duration = Duration::from_secs(5);
-/// The node's server keeps clients out for so long, unless it is told otherwise.
-const FENCE_DURATION: Duration = Duration::from_secs(60);
-/// For the standby to serve as the node.
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-/// For each look at the log.
-const LOOK: Duration = Duration::from_secs(1);
+/// How long a switchover waits for the standby to receive the primary's last WAL.
+const SWITCHOVER_WAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the primary stays fenced for a switchover, unless the fence is lifted.
+const SWITCHOVER_FENCE_DURATION: Duration = Duration::from_secs(60);
+/// How long a switchover waits for the standby to serve as the node.
+const SWITCHOVER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a switchover waits in one request for new entries of the metadata log.
+const SWITCHOVER_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The node's server lets go of its clients, and the standby goes on in its place.
+/// Fences the node's server and waits until its standby is promoted.
 pub fn switch_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
-    let mut server = AutonomousConnection::open_member_session_within(&member, BOUND).map_err(|report| {
+    let mut server = AutonomousConnection::open_member_session_within(&member, STANDBY_COMMAND_TIMEOUT).map_err(|report| {
         report.replace_hint(
             "If the server is lost, its standby takes the node's place by itself; shardman.fail_over() waits for that.",
         )
@@ -40,10 +39,10 @@ pub fn switch_over(node: NodeId) -> Result<(), Report> {
     wait_until_served(node, &standby)
 }
 
-/// The same; a server that does not answer, or does not let go, is waited out.
+/// Has a node's standby promoted. If the primary cannot be fenced, this waits until the node is marked down.
 pub fn fail_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
-    let server = AutonomousConnection::open_member_session_within(&member, BOUND);
+    let server = AutonomousConnection::open_member_session_within(&member, STANDBY_COMMAND_TIMEOUT);
     let handed_over = server.and_then(|mut server| hand_over(&member, &standby, &mut server));
     if let Err(report) = handed_over {
         notice!("waiting until node {node} is marked down: {}", report.message);
@@ -76,20 +75,20 @@ fn node_and_standby(node: NodeId) -> Result<(Member, Standby), Report> {
     Ok((member, standby))
 }
 
-/// Has the log call the node down when the standby has everything.
+/// Fences the primary, and marks the node down once the standby has all its WAL.
 fn hand_over(
     member: &Member,
     standby: &Standby,
     server: &mut AutonomousConnection,
 ) -> Result<(), Report> {
-    can_do_without(member.id)?;
-    lead_elsewhere(member.id)?;
+    check_majority_without(member.id)?;
+    move_leadership_from(member.id)?;
     let handed_over = server
         .value("SELECT shardman.step_down(true)")
         .and_then(|written| wait_until_received(standby, &written))
         .and_then(|()| propose(MetadataCommand::MarkDown { node: member.id }));
     if handed_over.is_err() {
-        // Best effort: it takes its clients back by itself after a while.
+        // Best effort: the fence also expires by itself.
         if let Err(report) = server.value("SELECT shardman.step_down(false)") {
             warning!("node {} does not serve for a minute: {}", member.id, report.message);
         }
@@ -97,14 +96,18 @@ fn hand_over(
     handed_over
 }
 
-/// The log has to take the standby in, which has no vote then.
-fn can_do_without(node: NodeId) -> Result<(), Report> {
-    let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else { return Ok(()) };
+/// Fails unless a majority of the voters remains without `node`: the log must admit the standby, which has no vote yet.
+fn check_majority_without(node: NodeId) -> Result<(), Report> {
+    let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else {
+        return Err(unexpected_response());
+    };
     let registry = registry()?;
     let is_up = |id: &&NodeId| {
         // Nobody marks a witness down.
-        let answers =
-            |member| AutonomousConnection::open_member_session_within(member, BOUND).is_ok();
+        let answers = |member| {
+            AutonomousConnection::open_member_session_within(member, STANDBY_COMMAND_TIMEOUT)
+                .is_ok()
+        };
         let member = registry.member(**id).filter(|member| member.id != node);
         member.is_some_and(|member| member.is_active || (member.is_witness && answers(member)))
     };
@@ -119,9 +122,11 @@ fn can_do_without(node: NodeId) -> Result<(), Report> {
     .hint("Add a witness with shardman.add_witness(), or wait until all are up."))
 }
 
-/// The metadata log would have to elect a leader first.
-fn lead_elsewhere(node: NodeId) -> Result<(), Report> {
-    let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else { return Ok(()) };
+/// Moves the leadership of the metadata log away from `node`, so that the switchover need not wait for an election.
+fn move_leadership_from(node: NodeId) -> Result<(), Report> {
+    let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else {
+        return Err(unexpected_response());
+    };
     if status.node_id == Some(node) {
         log_client::ask(&Request::TransferLeadership { to: None })?;
     }
@@ -129,15 +134,18 @@ fn lead_elsewhere(node: NodeId) -> Result<(), Report> {
 }
 
 fn wait_until_received(standby: &Standby, written: &str) -> Result<(), Report> {
-    let mut session =
-        AutonomousConnection::open_session_within(&standby.connstr, "the standby", BOUND)?;
+    let mut session = AutonomousConnection::open_session_within(
+        &standby.connstr,
+        "the standby",
+        STANDBY_COMMAND_TIMEOUT,
+    )?;
     let begun = Instant::now();
     let has_all = format!(
         "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
                 ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) {written}::pg_catalog.numeric)"
     );
     while session.value(&has_all)? != "t" {
-        if begun.elapsed() > RECEIVES_WITHIN {
+        if begun.elapsed() > SWITCHOVER_WAL_TIMEOUT {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
                 "the standby does not receive what the node has written last",
@@ -149,8 +157,8 @@ fn wait_until_received(standby: &Standby, written: &str) -> Result<(), Report> {
 
 fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
     let (begun, mut seen) = (Instant::now(), LogIndex(0));
-    while begun.elapsed() < SERVES_WITHIN {
-        let (index, metadata) = log_client::ask_log(seen, LOOK)?;
+    while begun.elapsed() < SWITCHOVER_PROMOTION_TIMEOUT {
+        let (index, metadata) = log_client::ask_log(seen, SWITCHOVER_LOG_WAIT_TIMEOUT)?;
         let serves = |record: &NodeRecord| {
             record.state == NodeState::Active && record.connstr == standby.connstr
         };
@@ -168,16 +176,16 @@ fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
     ))
 }
 
-/// See [`super::sql`].
+/// Fences this server and ends its clients' sessions, or lifts the fence. Returns the end of its flushed WAL.
 pub fn step_down(steps_down: bool) -> Result<u64, Report> {
     if steps_down {
-        serving::fence_clients(FENCE_DURATION);
+        serving::fence_clients(SWITCHOVER_FENCE_DURATION);
         end_clients();
     } else {
         serving::unfence_clients();
     }
-    // SAFETY: guarded calls; the name is a short C string. The record comes behind all others,
-    // and what is flushed is sent.
+    // SAFETY: the name is a C string within PostgreSQL's limit, and `written` is the end of an inserted record. That
+    // record follows all others, and what is flushed is sent.
     unsafe {
         let written =
             pg_sys::XLogRestorePoint(c"shardman: the node lets go of its clients".as_ptr());

@@ -6,7 +6,7 @@
 //! That transaction locks out writers for as long as it lasts, a moment, and
 //! gives up and tries again where it would have to wait for them.
 //!
-//! Of a replicated table each node builds the whole index on its copy. Then all of
+//! For a replicated table each node builds the whole index on its copy. Then all of
 //! them get the name that was asked for, in one transaction.
 #![allow(unsafe_code)]
 
@@ -18,7 +18,7 @@ use cluster::identifier::quote_identifier;
 use cluster::jobs::{Ending, IndexBuild, JobId};
 use pg::relation::qualified_name;
 use pg::strings::text_of;
-use pg::{Report, transaction, wait};
+use pg::{Report, syscache, transaction, wait};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -32,24 +32,24 @@ use crate::schema_change;
 
 const BUILD: &str = "build";
 const DROP: &str = "drop";
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Interval at which an index build checks whether its node, which has just returned, is serving.
+const INDEX_BUILD_SERVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An index to be built.
 pub struct CreateIndex(pub IndexBuild);
 
-/// Where the job is.
+/// The job's saved state.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
     /// The nodes build on their leaves.
     #[default]
     Building,
-    /// The parent had these indexes, by OID of the node that drives, and is to
-    /// get another one.
+    /// The index is being created on the parent.
     Attaching {
-        /// Which node that is.
+        /// The driver's node, on which the OIDs are valid.
         on: u32,
-        /// OIDs.
+        /// The OIDs of the indexes that the parent had before.
         before: Vec<u32>,
     },
 }
@@ -70,11 +70,12 @@ impl Kind for CreateIndex {
                     return transaction::in_transaction(|| {
                         // A node that has joined meanwhile has to build it, too. None joins under this lock.
                         schema_change::lock_ddl()?;
-                        driving.wait_for_news(Duration::ZERO)?;
+                        driving.wait_for_log(Duration::ZERO)?;
                         if driving.members_without_task().next().is_some() {
                             return Ok(Next::Again);
                         }
-                        self.give_name(id, &owner, &copy).map(|()| Next::Finished(String::new()))
+                        self.rename_built_index(id, &owner, &copy)
+                            .map(|()| Next::Finished(String::new()))
                     });
                 }
                 let before = transaction::in_transaction(|| self.indexes_of_parent())?;
@@ -87,7 +88,11 @@ impl Kind for CreateIndex {
                 let owner = driving.job().owner.clone();
                 transaction::in_transaction(|| {
                     // An earlier attempt may have come as far as its commit.
-                    if self.is_there(on == here, &before)? { Ok(()) } else { self.attach(&owner) }
+                    if self.parent_has_index(on == here, &before)? {
+                        Ok(())
+                    } else {
+                        self.attach(&owner)
+                    }
                 })?;
                 Ok(Next::Finished(String::new()))
             }
@@ -100,7 +105,7 @@ impl Kind for CreateIndex {
         Ok(Next::Finished(String::new()))
     }
 
-    /// What became part of the parent's index is no more ours.
+    /// The indexes that the job has built and that are not attached to the parent's index.
     fn indexes_left(&self, id: JobId) -> Result<Vec<LooseIndex>, Report> {
         let (suffix, on_copy) = (index_suffix(id), index_name(id, self.0.table, None));
         let is_built = |index: &LooseIndex| match index.is_of_leaf() {
@@ -124,7 +129,7 @@ impl CreateIndex {
         let id = tasking.job.id;
         // A node that has just returned may lack the table, or have outdated rows. Canceling the job ends this wait.
         while !serving::is_serving() {
-            wait::pause(LOOK_AGAIN);
+            wait::pause(INDEX_BUILD_SERVING_POLL_INTERVAL);
         }
         let leaves = leaves_of(self.0.table)?;
         let there = loose_indexes_of(self.0.table)?;
@@ -174,7 +179,7 @@ impl CreateIndex {
 
     /// The last step on a replicated table. Nothing is left to do if an earlier
     /// attempt came as far as its commit.
-    fn give_name(&self, id: JobId, owner: &str, copy: &str) -> Result<(), Report> {
+    fn rename_built_index(&self, id: JobId, owner: &str, copy: &str) -> Result<(), Report> {
         let built = index_name(id, self.0.table, None);
         let found = Spi::get_one_with_args::<String>(
             "SELECT (SELECT pg_catalog.string_agg(a.attname, '_' ORDER BY a.attnum)
@@ -187,7 +192,7 @@ impl CreateIndex {
         )?;
         let Some(columns) = found else { return Ok(()) };
         let Some(table) = registry()?.replicated(self.0.table) else { return Ok(()) };
-        // SAFETY: syscache look-ups and a choice of a name; palloc'd names.
+        // SAFETY: all names are C strings that outlive the calls, and the results are copied at once.
         let (schema, chosen) = unsafe {
             let namespace = pg_sys::get_rel_namespace(table.rel);
             let columns = CString::new(columns).unwrap_or_default();
@@ -225,21 +230,17 @@ impl CreateIndex {
         Ok(found.unwrap_or_default().into_iter().map(pg_sys::Oid::to_u32).collect())
     }
 
-    /// Whether the parent has the index. OIDs say something on one node only;
-    /// elsewhere an index of the same definition is taken for it.
-    fn is_there(&self, is_same_node: bool, before: &[u32]) -> Result<bool, Report> {
+    /// Whether the parent has the new index. `before` is valid only on the node that recorded it; elsewhere any index
+    /// with the same definition counts.
+    fn parent_has_index(&self, is_same_node: bool, before: &[u32]) -> Result<bool, Report> {
         let now = self.indexes_of_parent()?;
         for index in now.iter().filter(|index| !is_same_node || !before.contains(index)) {
             let described = Spi::get_one_with_args::<String>(
                 "SELECT shardman.describe_index($1)",
                 &[pg_sys::Oid::from(*index).into()],
             )?;
-            let has_name = self.0.name.as_ref().is_none_or(|name| {
-                // SAFETY: a syscache look-up; a palloc'd name or null.
-                let found = unsafe { pg_sys::get_rel_name(pg_sys::Oid::from(*index)) };
-                // SAFETY: as above.
-                unsafe { text_of(found) == *name }
-            });
+            let found = || syscache::relation_name(pg_sys::Oid::from(*index));
+            let has_name = self.0.name.as_ref().is_none_or(|name| found() == *name);
             let is_same = |it: String| {
                 it.starts_with("CREATE UNIQUE ") == self.0.is_unique
                     && it.ends_with(&self.0.definition)
@@ -264,7 +265,7 @@ fn index_suffix(id: JobId) -> String {
     format!("_job{id}")
 }
 
-/// The index of a leaf, or of a copy, while it is only the job's.
+/// The name under which the job builds the index of a leaf, or of a replicated table.
 fn index_name(id: JobId, table: TableId, leaf: Option<&str>) -> String {
     let suffix = index_suffix(id);
     match leaf {

@@ -12,10 +12,10 @@ use crate::jobs::{Tasking, role_of};
 
 const DISTRIBUTE: &str = "distribute";
 
-/// The table, and what becomes of it.
+/// The job that shards an ordinary table of `node`.
 pub struct DistributeTable {
     pub node: NodeId,
-    /// Qualified and quoted.
+    /// The table's name, qualified and quoted.
     pub relation: String,
     pub columns: String,
     pub num_parts: Option<i32>,
@@ -52,7 +52,7 @@ impl Kind for DistributeTable {
         }
         let DistributeTable { relation, columns, num_parts, stays, .. } = self;
         transaction::in_transaction(|| {
-            // By an attempt whose report was lost.
+            // An attempt whose report was lost may have done the work.
             if !self.is_done()? {
                 let _here = stays.then(NewPartitionsHere::begin);
                 // Constraints and generated columns call functions of the owner: nothing of theirs

@@ -1,8 +1,8 @@
 //! DROP INDEX CONCURRENTLY of a managed table's index.
 //!
-//! PostgreSQL refuses it for partitioned indexes, and knows this node alone.
-//! Dropping one takes a moment; what CONCURRENTLY is to spare others is the queue
-//! behind a lock that is not to be had. So it is an ordinary DROP INDEX that gives up and tries again.
+//! PostgreSQL refuses it for partitioned indexes, and knows only this node. Dropping an index is quick; the point of
+//! CONCURRENTLY is that others do not queue behind its lock request. So the job runs an ordinary DROP INDEX with a
+//! short lock timeout, and retries.
 
 use pg::{Report, transaction};
 use pgrx::prelude::*;
@@ -11,7 +11,7 @@ use crate::jobs;
 use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
 
-/// An index.
+/// The job that drops an index.
 pub struct DropIndex {
     pub index: String,
 }

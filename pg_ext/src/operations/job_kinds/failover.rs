@@ -25,12 +25,12 @@ use crate::node::log_client::{self, confirmed_metadata};
 use crate::schema_change::{self, lock_ddl};
 use crate::txn::recovery::mark_promotion;
 
-/// Between two looks at what the failover waits for.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// After an error that is not known to be transient.
-const TRY_AGAIN: Duration = Duration::from_secs(15);
+/// Interval at which a waiting failover checks whether it can continue.
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a failover is retried after an error that is not known to be transient.
+const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The node that is down.
+/// The job that fails over a node that is down.
 pub struct ReplaceNode {
     pub node: NodeId,
 }
@@ -47,14 +47,14 @@ impl Kind for ReplaceNode {
     fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
         let (message, pause) = match transaction::catching_errors(|| self.attempt()) {
             Ok(Progress::Over(left_out)) => return Ok(Next::Finished(left_out)),
-            Ok(Progress::Waiting(reason)) => (reason, LOOK_AGAIN),
+            Ok(Progress::Waiting(reason)) => (reason, FAILOVER_POLL_INTERVAL),
             Err(report) if jobs::is_transient(&report) => return Err(report),
-            Err(report) => (errors::line(&report), TRY_AGAIN),
+            Err(report) => (errors::line(&report), FAILOVER_RETRY_INTERVAL),
         };
         if driving.job().message != message {
             log!("shardman: failover of node {}: {message}", self.node);
         }
-        driving.tell(&message)?;
+        driving.set_message(&message)?;
         wait::pause(pause);
         Ok(Next::Again)
     }
@@ -233,17 +233,19 @@ impl ReplaceNode {
         Ok(Some(on_node - promotions.len()))
     }
 
-    /// A refusal means that the node has returned or was removed, which the next look shows.
+    /// Proposes a step of the failover. A refusal means that the node has returned or was removed, as the next check
+    /// shows.
     fn propose(&self, command: ReplicaCommand) -> Result<(), Report> {
         let command = MetadataCommand::Replicas { node: self.node, command };
         match log_client::ask(&Request::Propose(command))? {
             Response::Proposed { index, outcome: Outcome::Applied } => wait_until_applied(index),
-            _ => Ok(()),
+            Response::Proposed { .. } => Ok(()),
+            _ => Err(jobs::log::unexpected_response()),
         }
     }
 }
 
-/// Statements on healthy partitions wait behind a promotion that waits for a lock.
+/// Sets `lock_timeout` on all nodes, since statements on healthy partitions queue behind a promotion's lock request.
 fn limit_lock_waits() -> Result<(), Report> {
     let limit = format!("SET LOCAL lock_timeout = {}", PROMOTION_LOCK_TIMEOUT.as_millis());
     Spi::run(&limit)?;

@@ -4,7 +4,7 @@
 use cluster::TableId;
 use cluster::sharding::{LeafName, REPLICA_SCHEMA};
 use pg::relation::qualified_name;
-use pg::{Report, transaction};
+use pg::{Report, rows, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -15,15 +15,15 @@ use crate::partitions::lookup;
 
 /// A table of this node with rows: a leaf, a subpartition, or the copy of a replicated table.
 pub struct Leaf {
-    /// Short, and no other one's in the cluster; none for a copy.
+    /// A short name that is unique in the cluster; `None` for a replicated table.
     pub label: Option<String>,
-    /// Qualified and quoted.
+    /// The table's name, qualified and quoted.
     pub qualified: String,
 }
 
 /// This node's leaves of a table, or their subpartitions, by name, or its copy; none if the table is gone.
 pub fn leaves_of(table: TableId) -> Result<Vec<Leaf>, Report> {
-    let rows = rows(
+    let rows = select_pairs(
         "SELECT c.relname::pg_catalog.text, pg_catalog.format('%I.%I', n.nspname, c.relname)
          FROM shardman.sharded_table AS t
               CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
@@ -50,15 +50,14 @@ pub fn replicas_of(table: TableId) -> Result<Vec<Leaf>, Report> {
     Ok(replicas.map(leaf).collect())
 }
 
-/// `7_3` of partition 3 of table 7, `7_3_s2` of its subpartition 2.
+/// `7_3` for partition 3 of table 7, and `7_3_s2` for its subpartition 2.
 fn label(name: &str) -> Option<String> {
     let (leaf, subpart) = LeafName::parse_any(name)?;
     let label = format!("{}_{}", leaf.table, leaf.partition);
     Some(subpart.map_or(label.clone(), |number| format!("{label}_s{number}")))
 }
 
-/// This node's copy of a replicated table, qualified and quoted; `None` if the table
-/// is none, or gone.
+/// The qualified and quoted name of a replicated table; `None` if the table is not replicated, or is gone.
 pub fn copy_of(table: TableId) -> Result<Option<String>, Report> {
     transaction::in_transaction(|| {
         let rel = registry()?.replicated(table).map(|table| table.rel);
@@ -69,7 +68,7 @@ pub fn copy_of(table: TableId) -> Result<Option<String>, Report> {
 /// Indexes of this node's leaves of a table that are no parts of an index of
 /// the parent, or those of its replicas or its copy, by name.
 pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
-    let rows = rows(
+    let rows = select_pairs(
         "SELECT x.relname::pg_catalog.text,
                 CASE WHEN d.indisvalid AND d.indisready THEN 't' ELSE 'f' END
                     OPERATOR(pg_catalog.||) n.nspname::pg_catalog.text
@@ -114,20 +113,11 @@ pub fn leaf_indexes_of(index: &str) -> Result<Vec<String>, Report> {
     })
 }
 
-/// Drops such an index, whatever state it is in.
+/// Drops an index concurrently, whether it is valid or not.
 pub fn drop_loose_index(index: &LooseIndex) -> Result<(), Report> {
     top_level::run(&format!("DROP INDEX CONCURRENTLY IF EXISTS {}", index.qualified()))
 }
 
-fn rows(query: &str, table: i64) -> Result<Vec<(String, String)>, Report> {
-    transaction::in_transaction(|| {
-        Spi::connect(|client| {
-            let rows = client.select(query, None, &[table.into()])?;
-            let read = |row: pgrx::spi::SpiHeapTupleData<'_>| {
-                let value = |at| row.get::<String>(at).map(Option::unwrap_or_default);
-                Ok::<_, Report>((value(1)?, value(2)?))
-            };
-            rows.map(read).collect()
-        })
-    })
+fn select_pairs(query: &str, table: i64) -> Result<Vec<(String, String)>, Report> {
+    transaction::in_transaction(|| rows::select(query, &[table.into()]))
 }

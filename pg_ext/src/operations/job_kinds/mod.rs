@@ -21,7 +21,7 @@ use cluster::rebalance::Pin;
 
 use crate::jobs::kind::Kind;
 
-/// What carries out a job.
+/// The implementation of a kind of job.
 pub fn of(kind: &JobKind) -> Box<dyn Kind> {
     match kind.clone() {
         JobKind::CreateIndex(build) => Box::new(create_index::CreateIndex(build)),

@@ -16,19 +16,18 @@ use crate::jobs::kind::{Kind, Next};
 use crate::operations::moves::{Driver, abandon};
 use crate::schema_change::lock_ddl;
 
-/// One move. Everything else about it is found out where the partition is and
-/// where it goes.
+/// The job that moves a partition or builds a replica. Its progress is read from the source and the destination.
 pub struct MovePartition {
     pub group: TableId,
     pub partition: PartitionNumber,
     pub source: NodeId,
     pub destination: NodeId,
-    /// Whether it stays, and the copy becomes a replica.
+    /// Whether the partition stays on the source, and the copy becomes a replica.
     pub stays: bool,
 }
 
 impl MovePartition {
-    /// A replica is made elsewhere if one of the nodes is gone.
+    /// Fails if the source or the destination is not active. The replica is then built elsewhere.
     fn check_nodes(&self, driving: &Driving) -> Result<(), Report> {
         let active = driving.active_nodes();
         match [self.source, self.destination].into_iter().find(|node| !active.contains(node)) {
@@ -40,8 +39,8 @@ impl MovePartition {
         }
     }
 
-    /// Where the partition is instead of on its source, which is down: it goes on from a replica. With
-    /// a source that is up the driver finds that out.
+    /// The node to which the partition has failed over, if its source is down. If the source is up, the driver finds
+    /// out.
     fn promoted_on(&self, driving: &Driving) -> Result<Option<NodeId>, Report> {
         if self.stays || driving.active_nodes().contains(&self.source) {
             return Ok(None);
@@ -90,8 +89,8 @@ impl Kind for MovePartition {
             Some(at) if at == self.destination => abandon(relocation, &driving.active_nodes())?,
             Some(at) => return Err(has_gone_on(at)),
             None => {
-                let done = Driver::begin(relocation, &mut |word| driving.tell(word))?.run();
-                // Whichever step has missed the tables: the next one finds that no replica is wanted.
+                let done = Driver::begin(relocation, &mut |word| driving.set_message(word))?.run();
+                // If the tables were dropped during this step, the next one finds that no replica is wanted.
                 let is_failure = done.as_ref().is_err_and(|report| !is_transient(report));
                 if is_failure && self.stays && self.is_group_gone()? {
                     return Ok(Next::Again);
@@ -113,7 +112,7 @@ impl Kind for MovePartition {
             abandon(relocation, &driving.active_nodes())?;
             return Ok(Next::Finished(String::new()));
         }
-        // Why it failed stays to be seen.
+        // No progress is reported, so that the job's message keeps the reason of the failure.
         Driver::begin(relocation, &mut |_| Ok(()))?.give_up()?;
         Ok(Next::Finished(String::new()))
     }

@@ -7,12 +7,12 @@ use pg::{Report, transaction};
 use super::rebalance::Rebalance;
 use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
-use crate::operations::moves::{note_pin, take_pin_back};
+use crate::operations::moves::{record_pin, restore_pin};
 
-/// The partition and its place.
+/// The job that pins a partition and moves it to its node.
 pub struct PinPartition {
     pub pin: Pin,
-    /// What it had.
+    /// The partition's previous pin, which cleanup restores.
     pub before: Option<Pin>,
 }
 
@@ -24,15 +24,15 @@ impl PinPartition {
 
 impl Kind for PinPartition {
     fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
-        // Later it may have been let go again.
+        // Only the first step sets the pin: a user may have removed it since.
         if driving.job().state.is_empty() {
-            transaction::in_transaction(|| note_pin(&self.pin))?;
+            transaction::in_transaction(|| record_pin(&self.pin))?;
         }
         Self::moves().step(driving)
     }
 
     fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
-        transaction::in_transaction(|| take_pin_back(&self.pin, self.before.as_ref()))?;
+        transaction::in_transaction(|| restore_pin(&self.pin, self.before.as_ref()))?;
         Self::moves().clean_up(driving)
     }
 }

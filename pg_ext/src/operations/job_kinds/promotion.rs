@@ -17,8 +17,8 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::schema_change::send;
 
-/// For logging in to a replica node, and for its list of replicas.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for connecting to a replica node before a promotion, and for its list of replicas.
+const REPLICA_SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A replica: colocation group, partition, and the node that has it.
 type Replica = (u64, u16, NodeId);
@@ -32,7 +32,7 @@ pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>,
         "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(group_id, pnum)), '[]')
          FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) {source}"
     );
-    let session = AutonomousConnection::open_member_session_within(&member, ANSWERS_WITHIN);
+    let session = AutonomousConnection::open_member_session_within(&member, REPLICA_SURVEY_TIMEOUT);
     match session.and_then(|session| session.if_recognised(&member)?.value(&query)) {
         Ok(answer) => read_replicas(&answer, node).map(Some),
         Err(report) if is_transient(&report) => Ok(None),
@@ -88,7 +88,7 @@ pub fn partitions_of(replicas: &[Replica]) -> Result<Vec<Replicated>, Report> {
         let placement = registry.placement(group).unwrap_or_default();
         for (number, node) in (0u16..).zip(placement) {
             let of_it = |(of, at, _): &&Replica| (*of, *at) == (group.0, number);
-            let replicas = replicas.iter().filter(of_it).map(|(.., holder)| *holder).collect();
+            let replicas = replicas.iter().filter(of_it).map(|(.., node)| *node).collect();
             let partition = PartitionNumber(number);
             all.push(Replicated { group, partition, node: *node, replicas, wanted: 0 });
         }

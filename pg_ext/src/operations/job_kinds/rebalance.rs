@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::LogIndex;
-use cluster::jobs::{JobCommand, JobId, JobKind};
+use cluster::jobs::{JobCommand, JobId, JobKind, RebalanceGoal};
 use cluster::metadata::Metadata;
 use cluster::rebalance::{Campaign, CampaignStep, PlannedMove};
 use pg::{Report, transaction, wait};
@@ -14,23 +14,23 @@ use crate::jobs::kind::{Kind, Next};
 use crate::jobs::order::{key_of, moves_of};
 use crate::jobs::{self, log};
 use crate::node::log_client::ask_log;
-use crate::operations::moves::{self, Wanted};
+use crate::operations::moves;
 use crate::partitions::lookup;
 use crate::settings;
 
-/// For one look at the log.
-const LOOK: Duration = Duration::from_secs(5);
-/// Before moves that have failed are tried again.
-const PAUSE: Duration = Duration::from_secs(2);
+/// How long a rebalancing waits in one request for new entries of the metadata log.
+const REBALANCE_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before a rebalancing plans again after moves have failed.
+const REBALANCE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Brings the cluster to what is wanted.
-pub struct Rebalance(pub Wanted);
+/// The job that moves partitions until their placement meets a goal.
+pub struct Rebalance(pub RebalanceGoal);
 
-/// Where the job is.
+/// The job's saved state.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
-    /// When: a job that is resumed begins anew, with other moves.
+    /// When the campaign began. A resumed job starts over, with other moves.
     began: i64,
     campaign: Campaign,
 }
@@ -43,7 +43,7 @@ impl Kind for Rebalance {
         }
         let mut seen = LogIndex(0);
         loop {
-            let (index, metadata) = ask_log(seen, LOOK)?;
+            let (index, metadata) = ask_log(seen, REBALANCE_LOG_WAIT_TIMEOUT)?;
             let status = |job: JobId| metadata.jobs().get(job).map(|job| job.status);
             match campaign.next(status, settings::max_parallel_moves()) {
                 CampaignStep::Wait => {
@@ -51,11 +51,10 @@ impl Kind for Rebalance {
                     continue;
                 }
                 CampaignStep::Plan { has_failed } => {
-                    // Copies are smaller than what they were made of: a balance of
-                    // bytes would be mended for ever.
+                    // A moved partition is smaller than it was, so balancing by size would never end.
                     let is_enough = self.0.by_size && !campaign.is_new() && !has_failed;
                     if has_failed {
-                        wait::pause(PAUSE);
+                        wait::pause(REBALANCE_RETRY_INTERVAL);
                     }
                     let plan = match is_enough {
                         true => Vec::new(),
@@ -66,8 +65,7 @@ impl Kind for Rebalance {
                 CampaignStep::Begin(moves) => {
                     let owner = driving.job().owner.clone();
                     for (number, one) in moves {
-                        // The same key again, should this be lost on the way, is the
-                        // same job.
+                        // If this step is repeated, the same key yields the same job.
                         let key = format!("{}{began} {number}", key_of(driving.job().id));
                         let job = self.job_of(&one)?;
                         let job = jobs::submit_as(job, key, owner.clone(), one.destination)?;
@@ -107,7 +105,7 @@ impl Rebalance {
     }
 }
 
-/// A move that did not come about, and why.
+/// Describes a move that did not happen, and why.
 fn described(one: &PlannedMove, job: Option<JobId>, metadata: &Metadata) -> Result<String, Report> {
     let part_name = transaction::in_transaction(|| lookup::part_name(one.group, one.partition))?;
     let from_to = format!("from node {} to node {}", one.source, one.destination);

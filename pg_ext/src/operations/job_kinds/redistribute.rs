@@ -1,4 +1,4 @@
-//! A table is made anew while it is used.
+//! Rebuilds a table with another distribution while it is in use.
 
 use std::time::{Duration, Instant};
 
@@ -9,32 +9,29 @@ use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use crate::ddl::{ForeignKey, Online, watch_here};
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::{Driving, JOB_LOG_WAIT_TIMEOUT};
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::{Tasking, is_transient};
 use crate::node::identity::my_identity;
 
 const WATCH: &str = "watch";
 const COPY: &str = "copy";
-/// For one look at the log.
-const LOOK: Duration = Duration::from_secs(30);
-/// Between two counts of replicas, unless the log changes earlier.
-const COUNT_AGAIN: Duration = Duration::from_secs(1);
+/// Interval at which a redistribution counts the missing replicas, unless the metadata log advances earlier.
+const REDISTRIBUTION_REPLICA_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What it is to become.
+/// The job that redistributes a table.
 pub struct Redistribute(pub Redistribution);
 
-/// Where the job is.
+/// The job's saved state.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
     /// The new tables are made.
     #[default]
     Making,
-    /// Rows are copied; what changes is written down, or is about to be.
+    /// Rows are copied; changes are captured, or are about to be.
     Copying { shape: String },
-    /// What has changed since is copied, and the new tables take the places of the present ones. Then
-    /// these foreign keys are validated.
+    /// The captured changes are applied, and the cutover follows. Then the foreign `keys` are validated.
     Switching { shape: String, keys: Vec<ForeignKey> },
 }
 
@@ -59,7 +56,7 @@ impl Kind for Redistribute {
                 if matches!(self.0.table, Present::Sharded(_)) {
                     driving.run_on_members(WATCH)?;
                 }
-                driving.tell("copies rows")?;
+                driving.set_message("copies rows")?;
                 match transaction::in_transaction(|| online.is_local())? {
                     true => driving.run_on_members(COPY)?,
                     false => online.copy()?,
@@ -80,7 +77,7 @@ impl Kind for Redistribute {
                     self.switch(&online, &shape, &keys)?;
                 }
                 keys.iter().try_for_each(ForeignKey::validate)?;
-                // The switch drops replicas that cannot follow one of its statements.
+                // The cutover drops replicas that cannot follow one of its statements.
                 let has_replicas =
                     are_replicas_coming && self.wait_until_in_sync(driving, &online, true)?;
                 return Ok(Next::Finished(match has_replicas {
@@ -125,7 +122,7 @@ impl Kind for Redistribute {
     }
 }
 
-/// Replicas that are being made of the tables are not left half-made.
+/// Waits for the running jobs that build replicas of the tables, so that none is left half built.
 fn wait_for_replicas(driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
     let groups = transaction::in_transaction(|| online.groups())?;
     loop {
@@ -135,8 +132,8 @@ fn wait_for_replicas(driving: &mut Driving, online: &Online<'_>) -> Result<(), R
             is_ours && makes_replica(job)
         });
         let Some(job) = making.map(|job| job.id) else { return Ok(()) };
-        driving.tell(&format!("waits for job {job}, which makes a replica"))?;
-        driving.wait_for_news(LOOK)?;
+        driving.set_message(&format!("waits for job {job}, which makes a replica"))?;
+        driving.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
     }
 }
 
@@ -147,7 +144,7 @@ fn makes_replica(job: &Job) -> bool {
 }
 
 impl Redistribute {
-    /// Another node drives the job when the one with the ordinary table is down.
+    /// Fails if this node drives the job only because the node with the ordinary table is down.
     fn check_node(&self) -> Result<(), Report> {
         let me = my_identity()?.node_id;
         let Some(node) = self.0.node().filter(|node| *node != me) else { return Ok(()) };
@@ -171,19 +168,20 @@ impl Redistribute {
         loop {
             let missing = transaction::in_transaction(|| online.missing_replicas(is_switched))?;
             if missing == 0 {
-                return driving.tell("").map(|()| true);
+                return driving.set_message("").map(|()| true);
             }
             let is_one_being_made = driving.metadata().jobs().all().any(makes_replica);
             let elapsed = std::mem::replace(&mut counted, Instant::now()).elapsed();
             if driving.ending().is_some() || !wait.goes_on(missing, is_one_being_made, elapsed) {
                 return Ok(false);
             }
-            driving.tell(&format!("waits for replicas of the new table: {missing} missing"))?;
-            driving.wait_for_news(COUNT_AGAIN)?;
+            driving
+                .set_message(&format!("waits for replicas of the new table: {missing} missing"))?;
+            driving.wait_for_log(REDISTRIBUTION_REPLICA_POLL_INTERVAL)?;
         }
     }
 
-    /// Until little is left.
+    /// Applies captured changes until few enough are left for the cutover.
     fn catch_up(&self, driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
         let mut before = None;
         loop {
@@ -194,7 +192,7 @@ impl Redistribute {
                 return Ok(());
             }
             before = Some(took);
-            driving.tell(&format!("copies what has changed since: {count} rows"))?;
+            driving.set_message(&format!("copies what has changed since: {count} rows"))?;
         }
     }
 

@@ -18,7 +18,7 @@ const DROP: &str = "drop";
 /// until it is dropped; digits may follow.
 const TRANSIENT: [&str; 2] = ["_ccnew", "_ccold"];
 
-/// A table, or one index of it.
+/// The job that rebuilds one index of a table, or all of them.
 pub struct Reindex {
     pub table: TableId,
     pub index: Option<String>,

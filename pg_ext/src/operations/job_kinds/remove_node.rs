@@ -6,6 +6,7 @@ use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::jobs::{JobId, JobKind};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal, RemovalObstacle};
+use pg::rows::Required;
 use pg::session::current_user;
 use pg::{OrRaise, Report, transaction, wait};
 use pgrx::prelude::*;
@@ -26,27 +27,27 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 use crate::tables::replicated;
 
-/// For logging in to the node that goes, and for its answer.
-const BOUND: Duration = Duration::from_secs(5);
-/// Between two looks at a failover that the removal waits for.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+/// Timeout for connecting to a node during a removal, and for its answer.
+const NODE_REMOVAL_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the removal of a node checks whether it still has to wait, as for a failover.
+const NODE_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The node.
+/// The job that removes a node.
 pub struct RemoveNode {
     pub node: NodeId,
     pub force: bool,
 }
 
-/// Where the job is.
+/// The job's saved state.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
     /// Nothing was done.
     #[default]
     Beginning,
-    /// Its record may be gone from the log; these were in it.
+    /// The node is being removed. Its address and name are saved, since its record may be gone from the log.
     Removing { connstr: String, name: String },
-    /// It is no member of Raft any more and is to know it.
+    /// The node is no longer a member, and has yet to be notified.
     Telling { connstr: String, name: String },
 }
 
@@ -62,22 +63,23 @@ impl Kind for RemoveNode {
                 }
                 transaction::in_transaction(|| self.settle_its_intent())?;
                 if let Some(reason) = transaction::in_transaction(|| self.reason_to_wait(&name))? {
-                    driving.tell(&reason)?;
-                    wait::pause(LOOK_AGAIN);
+                    driving.set_message(&reason)?;
+                    wait::pause(NODE_REMOVAL_POLL_INTERVAL);
                     return Ok(Next::Again);
                 }
                 driving.save(&State::Removing { connstr, name })?;
                 Ok(Next::Again)
             }
             State::Removing { connstr, name } => {
-                transaction::in_transaction(|| self.take_out(&name))?;
+                transaction::in_transaction(|| self.remove_from_log(&name))?;
                 driving.save(&State::Telling { connstr, name })?;
                 Ok(Next::Again)
             }
             State::Telling { connstr, name } => {
                 transaction::in_transaction(|| forget_pins_to(self.node))?;
-                let told = transaction::in_transaction(|| tell(self.node, &connstr, &name));
-                Ok(Next::Finished(match told {
+                let notified =
+                    transaction::in_transaction(|| notify_removed(self.node, &connstr, &name));
+                Ok(Next::Finished(match notified {
                     Ok(()) => String::new(),
                     Err(report) => format!(
                         "node {} was removed but could not be told: {}; it will be refused when it comes back",
@@ -104,15 +106,18 @@ impl RemoveNode {
         let mut is_committed = false;
         for other in registry()?.members().iter().filter(|it| it.is_active || it.is_down) {
             if !metadata.is_given_up(other.id) {
-                is_committed |= AutonomousConnection::open_member_session_within(other, BOUND)?
-                    .value(&is_done)?
+                is_committed |= AutonomousConnection::open_member_session_within(
+                    other,
+                    NODE_REMOVAL_QUERY_TIMEOUT,
+                )?
+                .value(&is_done)?
                     == "t";
             }
         }
         propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))
     }
 
-    /// What has to come first. A failover does, since a removal makes the log forget which replicas are in sync.
+    /// What the removal has to wait for. A failover comes first, since a removal makes the log forget in-sync replicas.
     fn reason_to_wait(&self, name: &str) -> Result<Option<String>, Report> {
         let (node, metadata) = (self.node, confirmed_metadata()?);
         // A pending intent holds up the DDL lock, and this job can settle it only once its node is marked down.
@@ -159,7 +164,8 @@ impl RemoveNode {
             format!("SELECT gid FROM shardman.in_doubt WHERE coordinator = {node} AND age > '1 s'");
         let (mut answering, mut silent) = (0, None);
         for other in registry.members().iter().filter(|it| it.id != node) {
-            let session = AutonomousConnection::open_member_session_within(other, BOUND);
+            let session =
+                AutonomousConnection::open_member_session_within(other, NODE_REMOVAL_QUERY_TIMEOUT);
             match session.and_then(|mut session| session.column(&in_doubt)) {
                 Ok(gids) if has_outcomes && !gids.is_empty() => {
                     return Ok(Some(format!(
@@ -174,7 +180,11 @@ impl RemoveNode {
         // At most three vote, so two keep the majority. It cannot rest on a node that does not answer.
         let is_vote_needed = || {
             answering < 2
-                && AutonomousConnection::open_member_session_within(leaving, BOUND).is_ok()
+                && AutonomousConnection::open_member_session_within(
+                    leaving,
+                    NODE_REMOVAL_QUERY_TIMEOUT,
+                )
+                .is_ok()
         };
         Ok(silent.filter(|_| has_outcomes || is_vote_needed()).map(|(other, why)| {
             format!("waits for node {other} ({why}); start it, or cancel this job and remove that node first")
@@ -201,8 +211,8 @@ impl RemoveNode {
         )))
     }
 
-    /// Takes its record out of the log, while no table can be given to it.
-    fn take_out(&self, name: &str) -> Result<(), Report> {
+    /// Removes the node's record from the log, under the DDL lock, so that no partition is placed on it meanwhile.
+    fn remove_from_log(&self, name: &str) -> Result<(), Report> {
         lock_ddl()?;
         let mut others = self.sessions_with_others()?;
         let held = Instant::now();
@@ -210,11 +220,10 @@ impl RemoveNode {
         let holds = !self.force && registry()?.member(self.node).is_some();
         if holds {
             check_empty(self.node, name)?;
-            // Who has begun to write replicated tables ends with the nodes that it
-            // began with.
+            // Running writers of replicated tables must finish with the nodes that they began with.
             replicated::hold_writers()?;
         }
-        // Voters first: once its record is gone nobody hears it, and of two no majority would be left.
+        // Its vote goes first: a node without a record is ignored, and of two voters no majority would be left.
         log_client::ask(&Request::RemoveMember { node: self.node })?;
         let command = MetadataCommand::RemoveNode { node: self.node };
         match log_client::ask(&Request::Propose(command))? {
@@ -240,7 +249,7 @@ impl RemoveNode {
         Ok(())
     }
 
-    /// With the nodes that stay, by name.
+    /// Connections to the other active nodes that stay, with their names.
     fn sessions_with_others(&self) -> Result<Vec<(String, AutonomousConnection)>, Report> {
         let me = my_identity()?.node_id;
         let registry = registry()?;
@@ -253,7 +262,7 @@ impl RemoveNode {
             .collect()
     }
 
-    /// From here on no node gives it a partition.
+    /// Waits until no node lists the removed one, so that none places a partition on it.
     fn wait_until_unlisted(
         &self,
         others: &mut [(String, AutonomousConnection)],
@@ -288,7 +297,7 @@ pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
         "SELECT pg_catalog.count(*) FROM shardman.parts WHERE node_id OPERATOR(pg_catalog.=) $1",
         &[(node.0 as i32).into()],
     )?;
-    let held = held.unwrap_or(0);
+    let held = held.required("the number of partitions")?;
     if held == 0 {
         return Ok(());
     }
@@ -300,8 +309,9 @@ pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
 }
 
 /// Has the node forget the cluster. Another server may have its address by now.
-fn tell(node: NodeId, connstr: &str, name: &str) -> Result<(), Report> {
-    let mut session = AutonomousConnection::open_session_within(connstr, name, BOUND)?;
+fn notify_removed(node: NodeId, connstr: &str, name: &str) -> Result<(), Report> {
+    let mut session =
+        AutonomousConnection::open_session_within(connstr, name, NODE_REMOVAL_QUERY_TIMEOUT)?;
     session.check_former_member(node)?;
     session.rows("SELECT shardman.leave_cluster()").map(drop)
 }
@@ -312,7 +322,7 @@ fn rm_node(id: i32, force: bool) -> i64 {
     remove_node(NodeId(u32::try_from(id).unwrap_or(0)), force).or_raise().0 as i64
 }
 
-/// The same for the extension itself.
+/// Submits the job that removes a node.
 pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
     let registry = registry()?;
     let Some(member) = registry.member(node) else {
@@ -321,10 +331,10 @@ pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
             .hint("Look at shardman.nodes."));
     };
     if !force {
-        // Now rather than by the job, which looks again.
+        // Refuse early; the job checks again.
         check_empty(node, &member.name)?;
     }
-    // The node that goes cannot see its job through.
+    // The node that is removed cannot drive the job to its end.
     let me = my_identity()?.node_id;
     let others = registry.members().iter().filter(|it| it.is_active && it.id != node);
     let mut others = others.map(|member| member.id);

@@ -1,13 +1,14 @@
 //! A restore point of all nodes, under a name of its own for each try.
 
+use pg::rows::Required;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 
 use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
-use crate::operations::restore_point::create as create_restore_point;
+use crate::operations::restore_point;
 
-/// Its state is the name.
+/// The job that creates a restore point. Its saved state is the point's name.
 pub struct CreateRestorePoint;
 
 impl Kind for CreateRestorePoint {
@@ -16,11 +17,11 @@ impl Kind for CreateRestorePoint {
             let name = Spi::get_one::<String>(
                 "SELECT pg_catalog.to_char(pg_catalog.clock_timestamp() AT TIME ZONE 'UTC', '\"shardman_\"YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"')",
             )?;
-            Ok(name.unwrap_or_default())
+            name.required("the name of the restore point")
         })?;
         // Recovery stops at the first record of a name, whatever became of the rest.
         driving.save(&name)?;
-        match transaction::in_transaction(|| create_restore_point(&name)) {
+        match transaction::in_transaction(|| restore_point::create(&name)) {
             Ok(()) => Ok(Next::Finished(String::new())),
             // It is tried again under another name.
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_OBJECT_IN_USE => {

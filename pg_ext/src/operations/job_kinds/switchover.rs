@@ -1,10 +1,10 @@
-//! Having the partitions of a node go on from their replicas while it is there: in a moment, instead
-//! of moving rows.
+//! Planned switchover: promotes the replicas of a running node, which is much faster than moving its partitions.
 
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::rebalance::MoveWork;
+use pg::rows::Required;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 
@@ -12,15 +12,15 @@ use super::promotion::{choose, finish, promote};
 use crate::catalog::registry;
 use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
-use crate::operations::moves::{have_done, keep_users_off};
+use crate::operations::moves::{lock_partition, run_work};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 use crate::settings;
 
-/// A replica may be out of sync for a moment.
-const CATCHES_UP_WITHIN: Duration = Duration::from_secs(30);
+/// How long a planned switchover waits for replicas that are out of sync.
+const SWITCHOVER_REPLICA_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The node.
+/// The job that switches a node's partitions over to their replicas.
 pub struct RelieveNode {
     pub node: NodeId,
 }
@@ -28,7 +28,7 @@ pub struct RelieveNode {
 /// Partitions that are still on the node.
 struct Left {
     all: i64,
-    /// Those that are to have some.
+    /// How many of the partitions should have replicas.
     with_replicas: i64,
 }
 
@@ -43,18 +43,20 @@ impl Kind for RelieveNode {
         }
         let begun = Instant::now();
         let left = loop {
-            let holders = in_sync(driving, node);
+            let replica_nodes = in_sync(driving, node);
             let left = transaction::in_transaction(|| {
-                self.hand_over(&holders)?;
+                self.hand_over(&replica_nodes)?;
                 self.partitions_left()
             })?;
-            let timeout = CATCHES_UP_WITHIN.saturating_sub(begun.elapsed());
+            let timeout = SWITCHOVER_REPLICA_SYNC_TIMEOUT.saturating_sub(begun.elapsed());
             if left.with_replicas == 0 || timeout.is_zero() {
                 break left.all;
             }
-            driving.tell("waits for replicas to be in sync")?;
-            while in_sync(driving, node) == holders && begun.elapsed() < CATCHES_UP_WITHIN {
-                driving.wait_for_news(timeout)?;
+            driving.set_message("waits for replicas to be in sync")?;
+            while in_sync(driving, node) == replica_nodes
+                && begun.elapsed() < SWITCHOVER_REPLICA_SYNC_TIMEOUT
+            {
+                driving.wait_for_log(timeout)?;
             }
         };
         Ok(Next::Finished(match left {
@@ -69,22 +71,22 @@ fn in_sync(driving: &Driving, node: NodeId) -> Vec<NodeId> {
 }
 
 impl RelieveNode {
-    fn hand_over(&self, holders: &[NodeId]) -> Result<(), Report> {
+    fn hand_over(&self, replica_nodes: &[NodeId]) -> Result<(), Report> {
         lock_ddl()?;
-        // What is found now stays so: nothing else changes the schema.
-        let chosen = choose(self.node, &finish(self.node, holders)?)?;
+        // The DDL lock keeps this choice valid.
+        let chosen = choose(self.node, &finish(self.node, replica_nodes)?)?;
         let member = registry()?.member(self.node).cloned();
         if let Some(member) = member.filter(|_| !chosen.is_empty()) {
             let taking_over = chosen.iter().map(|it| it.destination).collect();
             let work = MoveWork::WaitForHolders { holders: taking_over };
             let mut source = AutonomousConnection::open_member_session(&member)?;
             // `finish` has stopped the receivers. Commits keep their locks until those run again.
-            have_done(&mut source, &work)?;
+            run_work(&mut source, &work)?;
             for relocation in &chosen {
-                keep_users_off(*relocation, settings::move_lock_timeout())?;
+                lock_partition(*relocation, settings::move_lock_timeout())?;
             }
-            have_done(&mut source, &work)?;
-            let complete = finish(self.node, holders)?;
+            run_work(&mut source, &work)?;
+            let complete = finish(self.node, replica_nodes)?;
             if !chosen
                 .iter()
                 .all(|it| complete.contains(&(it.group.0, it.partition.0, it.destination)))
@@ -108,7 +110,7 @@ impl RelieveNode {
              WHERE p.node_id OPERATOR(pg_catalog.=) $1",
             &[(self.node.0 as i32).into()],
         )?;
-        let (all, with_replicas) = (all.unwrap_or_default(), with_replicas.unwrap_or_default());
+        let (all, with_replicas) = all.zip(with_replicas).required("the number of partitions")?;
         Ok(Left { all, with_replicas })
     }
 }

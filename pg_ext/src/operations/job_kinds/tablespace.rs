@@ -11,14 +11,14 @@ use crate::jobs::driver::Driving;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::{Tasking, top_level};
 
-/// In a location, where the node's id is to stand.
+/// The placeholder for the node's id in a tablespace's location.
 pub const NODE: &str = "{rgid}";
 
 const CHECK: &str = "check";
 const CREATE: &str = "create";
 const DROP: &str = "drop";
 
-/// A tablespace on every node, or on none.
+/// The job that creates a tablespace on every node, or on none.
 pub struct CreateTablespace {
     pub name: String,
     pub owner: String,
@@ -26,14 +26,14 @@ pub struct CreateTablespace {
     pub options: Vec<String>,
 }
 
-/// Where the job is.
+/// The job's saved state.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
-    /// No node may have one of that name: from then on what is there is ours.
+    /// The nodes check that the name is free, so that a tablespace found later is the job's.
     #[default]
     Checking,
-    /// The nodes make it.
+    /// The nodes create the tablespace.
     Creating,
 }
 
@@ -64,7 +64,7 @@ impl Kind for CreateTablespace {
                 format!("tablespace \"{}\" already exists", self.name),
             )),
             CHECK => Ok("name is free".to_owned()),
-            // By an attempt whose report was lost.
+            // An attempt whose report was lost has created it.
             CREATE if found.as_ref() == Some(&location) => Ok(location),
             CREATE => {
                 let options = match self.options.as_slice() {
@@ -79,7 +79,7 @@ impl Kind for CreateTablespace {
                 ))?;
                 Ok(location)
             }
-            // A namesake elsewhere is not ours.
+            // A tablespace of that name in another location is not the job's.
             DROP if found.as_ref() == Some(&location) => drop_tablespace(&self.name),
             DROP => Ok(String::new()),
             _ => Err(tasking.unknown()),
@@ -88,7 +88,7 @@ impl Kind for CreateTablespace {
 }
 
 impl CreateTablespace {
-    /// In the form in which PostgreSQL stores it.
+    /// The tablespace's location on `node`, in the canonical form that PostgreSQL stores.
     #[allow(unsafe_code)]
     fn location_on(&self, node: NodeId) -> String {
         let mut path = format!("{}\0", self.location.replace(NODE, &node.to_string())).into_bytes();
@@ -100,7 +100,7 @@ impl CreateTablespace {
     }
 }
 
-/// A tablespace that a job has made, on every node.
+/// The job that drops a managed tablespace on every node.
 pub struct DropTablespace {
     pub name: String,
 }

@@ -1,4 +1,4 @@
-//! A node that is reached elsewhere from now on.
+//! Changing a node's address, and accepting a restored server in its place.
 
 use std::time::{Duration, Instant};
 
@@ -8,22 +8,21 @@ use pg::Report;
 use pgrx::prelude::*;
 use raft::Request;
 
-use super::credential_change::bring_up_to_date;
+use super::credential_change::send_current_credential;
 use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::log_client::{self, propose};
 use crate::node::member_list;
 use crate::rpc::autonomous::AutonomousConnection;
 
-/// For logging in at the new address, and for the answer.
-const BOUND: Duration = Duration::from_secs(3);
-/// For an accepted copy: the node has to be marked down, receive the log and catch up.
-const RETURNS_WITHIN: Duration = Duration::from_secs(60);
-/// For each look at the log.
-const LOOK: Duration = Duration::from_secs(1);
+/// Timeout for connecting to a node's new address, and for the answer.
+const ADDRESS_CHANGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long `accept_node()` waits for the node to be marked down, receive the log and catch up.
+const ACCEPT_NODE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long `accept_node()` waits in one request for new entries of the metadata log.
+const ACCEPT_NODE_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells the cluster where a node is reached. Its server may be there already, or be
-/// started there later.
+/// Records a node's new address. Its server may run there already, or be started there later.
 pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
     let (mut address, known) = (Address::parse(connstr)?, registry()?);
     if address.tls.revocations.is_some() {
@@ -46,20 +45,19 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
     )
 }
 
-/// Gives a node's place to the server with a copy of its data directory that answers at its
-/// address, whatever the copy lacks, and waits until it serves.
+/// Accepts the restored server at a node's address as that node, whatever it lacks, and waits until it serves.
 pub fn accept_copy(node: NodeId) -> Result<(), Report> {
-    // What was restored from a backup may not know how to log in to the others.
+    // A restored server may have an outdated credential.
     let has_its_place = match registry()?.member(node) {
-        Some(member) => meet(member, &member.connstr)?.is_recognised()?,
+        Some(member) => connect(member, &member.connstr)?.is_recognised()?,
         None => false,
     };
     if !has_its_place {
         log_client::ask(&Request::AcceptCopy { node })?;
     }
     let (begun, mut seen) = (Instant::now(), LogIndex(0));
-    while begun.elapsed() < RETURNS_WITHIN {
-        let (index, metadata) = log_client::ask_log(seen, LOOK)?;
+    while begun.elapsed() < ACCEPT_NODE_TIMEOUT {
+        let (index, metadata) = log_client::ask_log(seen, ACCEPT_NODE_LOG_WAIT_TIMEOUT)?;
         let is_active = |node: &NodeRecord| node.state == NodeState::Active;
         if !metadata.has_end_of(node) && metadata.node(node).is_some_and(is_active) {
             return Ok(());
@@ -75,10 +73,11 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
 
 /// Refuses an address where something else answers than a server of that node, and options that its running server does not meet.
 fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
-    match meet(member, connstr) {
-        Err(report) if is_silence(&report) => {
+    match connect(member, connstr) {
+        Err(report) if is_unreachable(&report) => {
             let (old, new) = (Address::parse(&member.connstr)?, Address::parse(connstr)?);
-            if (old.host, old.port) == (new.host, new.port) && meet(member, &member.connstr).is_ok()
+            if (old.host, old.port) == (new.host, new.port)
+                && connect(member, &member.connstr).is_ok()
             {
                 return Err(report.hint(
                     "The node answers with its present options, and would be cut off. Set its server up for the new ones first.",
@@ -91,15 +90,19 @@ fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
     }
 }
 
-/// Gives the member's server at this address the cluster's present credential.
-fn meet(member: &Member, connstr: &str) -> Result<AutonomousConnection, Report> {
-    let mut session = AutonomousConnection::open_session_within(connstr, &member.name, BOUND)?;
+/// Connects to the member's server at `connstr`, and sends it the cluster's current credential.
+fn connect(member: &Member, connstr: &str) -> Result<AutonomousConnection, Report> {
+    let mut session = AutonomousConnection::open_session_within(
+        connstr,
+        &member.name,
+        ADDRESS_CHANGE_CHECK_TIMEOUT,
+    )?;
     session.check_member(member)?;
-    bring_up_to_date(&mut session)?;
+    send_current_credential(&mut session)?;
     Ok(session)
 }
 
-fn is_silence(report: &Report) -> bool {
+fn is_unreachable(report: &Report) -> bool {
     matches!(
         report.code,
         PgSqlErrorCode::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use cluster::metadata::{NodeRecord, NodeState};
 use cluster::{ClusterId, Credential, Identity, NodeId};
-use pg::Report;
-use pgrx::pg_sys::panic::ErrorReport;
+use pg::{Report, warn};
 use pgrx::prelude::*;
 use raft::Request;
 
@@ -17,10 +16,10 @@ use crate::node::role::{random_hex, set_credential};
 use crate::node::{log_client, member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
 
-/// For logging in at the new cluster's address, and for the answer.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for connecting to the address of a new cluster's first node, and for the answer.
+const CLUSTER_ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The way out of another encoding.
+/// The hint for a database whose encoding is not UTF8.
 pub const UNICODE_NEEDED: &str =
     "Make the database with ENCODING 'UTF8', and name it in shardman.database.";
 
@@ -73,7 +72,7 @@ pub fn create_cluster(connstr: &str) -> Result<NodeId, Report> {
 /// right: a password may be missing, or the address may work only from other machines.
 fn check_leads_here(address: &Address) -> Result<(), Report> {
     let server = address.without_user();
-    match AutonomousConnection::open_within(address, Some(CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
+    match AutonomousConnection::open_within(address, Some(CLUSTER_ADDRESS_CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -85,10 +84,8 @@ fn check_leads_here(address: &Address) -> Result<(), Report> {
         Err(report) => {
             let why = [Some(report.message), report.detail].into_iter().flatten();
             let message = format!("could not check that the address {server} leads to this server");
-            ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, message, pgrx::function_name!())
-                .set_detail(why.collect::<Vec<_>>().join(": "))
-                .set_hint("If the address is wrong, correct it with shardman.set_node_address() before other nodes join.")
-                .report(PgLogLevel::WARNING);
+            let hint = "If the address is wrong, correct it with shardman.set_node_address() before other nodes join.";
+            warn(message, &why.collect::<Vec<_>>().join(": "), hint);
             Ok(())
         }
     }

@@ -10,8 +10,7 @@ use crate::node::role::random_hex;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 
-/// Draws a new credential and has all nodes use it, one after the other. What goes on between
-/// nodes goes on.
+/// Generates a new credential and has all nodes adopt it in turn, without interrupting their work.
 pub fn change() -> Result<(), Report> {
     // A server that joins meanwhile is either listed here, or gets the new credential under this lock.
     lock_ddl()?;
@@ -29,7 +28,7 @@ pub fn change() -> Result<(), Report> {
     let credential = Credential(random_hex(32)?);
     for is_asked_for in [false, true] {
         for (member, session) in &mut sessions {
-            hand_over(session, &credential, is_asked_for).map_err(|report| {
+            send_credential(session, &credential, is_asked_for).map_err(|report| {
                 Report::new(
                     report.code,
                     format!("node {} has not changed its credential", member.id),
@@ -42,13 +41,12 @@ pub fn change() -> Result<(), Report> {
     Ok(())
 }
 
-/// Has a server that was reached with an earlier credential, as one that was restored from a
-/// backup, know the present one.
-pub fn bring_up_to_date(session: &mut AutonomousConnection) -> Result<(), Report> {
-    hand_over(session, &credential()?, true)
+/// Sends the current credential to a server that may have an earlier one, such as a restored server.
+pub fn send_current_credential(session: &mut AutonomousConnection) -> Result<(), Report> {
+    send_credential(session, &credential()?, true)
 }
 
-fn hand_over(
+fn send_credential(
     session: &mut AutonomousConnection,
     credential: &Credential,
     is_asked_for: bool,

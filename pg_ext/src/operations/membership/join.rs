@@ -12,7 +12,7 @@
 //! - while writers of the latter wait, it receives what they have changed meanwhile;
 //! - `AdmitNode`, which the log refuses if the schema may have changed since.
 //!
-//! For a witness, `add_witness`, the vote is all.
+//! `add_witness` ends after the vote.
 
 use cluster::ddl::{NeededObject, NodeCommand};
 use cluster::ddl_log::{DdlPosition, DdlRefusal};
@@ -27,7 +27,7 @@ use pgrx::prelude::*;
 use raft::Request;
 
 use super::create::{UNICODE_NEEDED, already_member};
-use super::credential_change::bring_up_to_date;
+use super::credential_change::send_current_credential;
 use super::join_objects::ForNewcomer;
 use super::join_resume;
 use crate::catalog::{
@@ -54,7 +54,7 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
     let Some((token, schema)) = schema_change::current() else {
         return Err(refused(&Refusal::Ddl(DdlRefusal::TokenRevoked)));
     };
-    // Before writers wait.
+    // Connect now, before writers are blocked.
     let mut others = sessions_with_others()?;
     let is_continued = join_resume::has_tables(&mut session)?;
     if !is_continued {
@@ -66,7 +66,7 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
             .and_then(|copying| {
                 join_resume::check_schema(&mut session, record.id).map(|()| copying)
             })
-            .map_err(|report| join_resume::with_way_out(report, record.id));
+            .map_err(|report| join_resume::with_restart_hint(report, record.id));
     }
     let copying = copied?;
     let held = copying.finish(&mut session)?;
@@ -132,7 +132,7 @@ fn add_member(
     }
     let mut session = AutonomousConnection::open_node_session(&record)?;
     // The credential may have changed since the server got its identity.
-    bring_up_to_date(&mut session)?;
+    send_current_credential(&mut session)?;
     Ok((record, session))
 }
 
@@ -304,7 +304,7 @@ fn copy_schema(
     let belongings = ForNewcomer::find(|query| {
         others.iter_mut().map(|(_, session)| session.value(query)).collect()
     })?;
-    // Before the tables that belong to them.
+    // Roles come before the tables that they own.
     for statement in managed_roles()? {
         session.apply(
             &current_user(),
@@ -369,7 +369,7 @@ fn copy_schema(
     for (group, count) in replica_levels::levels()? {
         session.apply(&current_user(), &NodeCommand::WantReplicas { group, count })?;
     }
-    give(session, newcomer, belongings.after_tables)?;
+    provide_objects(session, newcomer, belongings.after_tables)?;
     for name in belongings.left_out {
         warning!("{name} was not made on node {newcomer}");
     }
@@ -379,13 +379,13 @@ fn copy_schema(
     Ok(copying)
 }
 
-/// Gives the newcomer what members have besides managed tables. It is a node without it, too.
-fn give(
+/// Creates on the newcomer the objects other than managed tables. One that fails causes only a warning.
+fn provide_objects(
     session: &mut AutonomousConnection,
     newcomer: NodeId,
     objects: Vec<NeededObject>,
 ) -> Result<(), Report> {
-    let mut give = |objects| {
+    let mut provide = |objects| {
         let done =
             session.apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false });
         if done.is_err() {
@@ -393,12 +393,12 @@ fn give(
         }
         done
     };
-    if objects.is_empty() || give(objects.clone()).is_ok() {
+    if objects.is_empty() || provide(objects.clone()).is_ok() {
         return Ok(());
     }
     for object in objects {
         let name = object.name.clone();
-        match give(vec![object]) {
+        match provide(vec![object]) {
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE => {
                 return Err(report);
             }
@@ -411,8 +411,8 @@ fn give(
     Ok(())
 }
 
-/// What stands in the way of a table or sequence on the newcomer: most often something
-/// that it uses and that nobody has made there.
+/// The error for a table or sequence that cannot be created on the newcomer, usually for lack of an object that it
+/// uses.
 fn cannot_make(report: Report, what: &str, node: NodeId) -> Report {
     if report.code == PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE {
         return report;
@@ -430,7 +430,7 @@ fn managed_roles() -> Result<Vec<String>, Report> {
     Ok(statements.unwrap_or_default())
 }
 
-/// From here on any node may place partitions on it, and all can reach it.
+/// Waits until all nodes list `node` as active, so that any may place partitions on it and all can reach it.
 fn wait_until_active_everywhere(
     node: NodeId,
     others: &mut [(String, AutonomousConnection)],
@@ -450,7 +450,7 @@ fn wait_until_active_everywhere(
     Ok(())
 }
 
-/// With the other active nodes, by name.
+/// Connections to the other active nodes, with their names.
 fn sessions_with_others() -> Result<Vec<(String, AutonomousConnection)>, Report> {
     let me = my_identity()?.node_id;
     let registry = registry()?;

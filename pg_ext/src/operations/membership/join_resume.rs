@@ -1,5 +1,5 @@
-//! A join that goes on after it has stopped. Schema changes do not reach a node that is joining, so
-//! the tables that it got the first time may be out of date.
+//! Resuming an interrupted join. Schema changes do not reach a node that is joining, so the tables that it got the
+//! first time may be out of date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,8 @@ pub fn check_schema(newcomer: &mut AutonomousConnection, node: NodeId) -> Result
     .detail(format!("The nodes differ in {name}.")))
 }
 
-/// Adds the way out to the error of an attempt that is not the first.
-pub fn with_way_out(report: Report, node: NodeId) -> Report {
+/// Adds a hint on how to start over to the error of a resumed join.
+pub fn with_restart_hint(report: Report, node: NodeId) -> Report {
     if report.code == PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE {
         return report;
     }

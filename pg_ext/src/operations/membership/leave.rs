@@ -9,6 +9,7 @@ use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_placement, ranges, registry};
 use crate::ha::replicas;
+use crate::jobs::log::unexpected_response;
 use crate::node::identity::my_identity;
 use crate::node::log_client::{self, ask_log};
 use crate::node::serving::note_outside;
@@ -35,12 +36,9 @@ pub fn leave_cluster() -> Result<(), Report> {
 
 fn is_removed(node: NodeId) -> Result<bool, Report> {
     let Response::Status(status) = log_client::ask(&Request::Status)? else {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "the metadata worker gave an unexpected answer",
-        ));
+        return Err(unexpected_response());
     };
-    // The others do not take it for one, or the last that it has of the log says so.
+    // Either the other nodes refuse this server, or its own copy of the log has the removal.
     let is_refused = matches!(&status.state, RaftState::Fenced(_));
     Ok(is_refused || {
         let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
@@ -63,7 +61,7 @@ pub fn drop_managed_tables() -> Result<(), Report> {
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
          WHERE NOT c.relispartition",
     )?;
-    // Those of columns are gone with their tables.
+    // Sequences that columns own were dropped with their tables.
     run_generated(
         "SELECT pg_catalog.format('DROP SEQUENCE %I.%I CASCADE', n.nspname, c.relname)
          FROM shardman.managed_sequence AS t

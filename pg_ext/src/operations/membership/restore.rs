@@ -1,5 +1,5 @@
-//! A cluster that begins anew with the databases that are left of it: after a restore of all
-//! nodes, or when a majority of the metadata log's voters is lost for good.
+//! Founds a new cluster from the surviving databases: after a restore of all nodes, or when a majority of the metadata
+//! log's voters is permanently lost.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use cluster::{ClusterId, Identity, LogIndex, NodeId, row_log};
 use pg::Report;
 use pg::json::to_json;
 use pg::relation::qualified_name;
+use pg::rows::Required;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use raft::{Request, Response};
@@ -26,10 +27,10 @@ use crate::schema_change;
 use crate::tables::sequence::bounds_of;
 use crate::txn::sync_commit::wait;
 
-/// For logging in to a server and for each of its answers.
-const BOUND: Duration = Duration::from_secs(30);
+/// Timeout for connecting to a server in `restore_cluster()`, and for each of its answers.
+const RESTORE_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Names the new cluster and the other nodes, from before it is founded until they have joined.
+/// The file that names the new cluster and the other nodes, from before it is founded until they have joined.
 const UNFINISHED: &str = "unfinished_restore";
 
 /// One of the servers, and a session with it.
@@ -68,7 +69,7 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
             left.map(|member| member.connstr.clone()).collect()
         }
     };
-    let servers = addresses.into_iter().map(meet).collect::<Result<Vec<_>, Report>>()?;
+    let servers = addresses.into_iter().map(connect).collect::<Result<Vec<_>, Report>>()?;
     let is_here = |server: &Server| server.knows.system_identifier == me.system_identifier;
     let Some(known_here) = servers.iter().find(|it| is_here(it)).map(|it| it.knows.clone()) else {
         return Err(Report::new(
@@ -83,7 +84,7 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
     let schema = decided.metadata.ddl().tail().position;
     let others: Vec<_> = servers.iter().filter(|it| !is_here(it)).map(|it| it.knows.node).collect();
     write_whole(UNFINISHED, &to_json(&(&cluster_id, &others))?).map_err(file_failed)?;
-    // The others first lose what they were when there is a log to receive.
+    // The other servers give up their old identities only when there is a new log to receive.
     restart(identity_in(cluster_id.clone(), &known_here)?, Some(Box::new(decided)))?;
     log!("shardman: cluster {cluster_id} begins with schema change {schema}");
     admit_all(&others)
@@ -123,7 +124,7 @@ fn admit(node: &NodeRecord) -> Result<(), Report> {
         Response::Status(log) if log.voters.contains(&node.id) || log.learners.contains(&node.id)
     );
     if !has_joined {
-        let Server { mut session, knows, .. } = meet(node.connstr.clone())?;
+        let Server { mut session, knows, .. } = connect(node.connstr.clone())?;
         if (knows.node, knows.system_identifier) != (node.id, node.system_identifier) {
             return Err(refused(Unrestorable::OtherCluster { node: node.id }));
         }
@@ -139,7 +140,7 @@ fn file_failed(error: std::io::Error) -> Report {
         .detail(format!("File \"shardman/{UNFINISHED}\": {error}."))
 }
 
-/// Makes this server what it is in the new cluster.
+/// Gives this server its identity in the new cluster.
 fn restart(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), Report> {
     count_markers_as_applied()?;
     serving::end_to_serve();
@@ -152,7 +153,7 @@ fn restart(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), Repo
     Ok(())
 }
 
-/// The new log may lack the entries of schema changes that are done here.
+/// Advances the schema position past the changes that are done here, whose entries the new log may lack.
 fn count_markers_as_applied() -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     // The new cluster knows none of this node's followers.
@@ -163,8 +164,9 @@ fn count_markers_as_applied() -> Result<(), Report> {
     Ok(Spi::run("DELETE FROM shardman.ddl_done")?)
 }
 
-fn meet(connstr: String) -> Result<Server, Report> {
-    let mut session = AutonomousConnection::open_session_within(&connstr, &connstr, BOUND)?;
+fn connect(connstr: String) -> Result<Server, Report> {
+    let mut session =
+        AutonomousConnection::open_session_within(&connstr, &connstr, RESTORE_QUERY_TIMEOUT)?;
     let text = session.value("SELECT shardman.survivor()")?;
     let knows = serde_json::from_str(&text).map_err(|error| {
         Report::new(
@@ -177,7 +179,7 @@ fn meet(connstr: String) -> Result<Server, Report> {
     Ok(Server { connstr, session, knows })
 }
 
-/// A cluster that goes on is left alone.
+/// Refuses to restore a cluster that still has a leader.
 fn check_without_leader() -> Result<(), Report> {
     if log_client::try_ask(&Request::Confirm)?.is_err() {
         return Ok(());
@@ -208,7 +210,7 @@ fn refused(why: Unrestorable) -> Report {
     .hint(hint)
 }
 
-/// What this server knows.
+/// Describes the state that this server contributes to a restored cluster.
 pub fn survivor() -> Result<Survivor, Report> {
     check_without_leader()?;
     // Followers may be lost, and without a leader the node cannot stop waiting for them.
@@ -253,7 +255,7 @@ fn redistributions() -> Result<Vec<(JobId, String)>, Report> {
         "SELECT pg_catalog.json_agg(ARRAY[nspname, pg_catalog.pg_get_userbyid(nspowner)])::pg_catalog.text FROM pg_catalog.pg_namespace",
     )?;
     let schemas: Vec<(String, String)> =
-        serde_json::from_str(&json.unwrap_or_default()).map_err(unreadable)?;
+        serde_json::from_str(&json.required("the list of schemas")?).map_err(unreadable)?;
     Ok(schemas
         .into_iter()
         .filter_map(|(name, owner)| Some((job_of_schema(&name)?, owner)))
@@ -265,15 +267,15 @@ fn row_logs() -> Result<Vec<(row_log::RowLogId, row_log::RowLogPosition)>, Repor
         "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(log_id, position)), '[]')::pg_catalog.text
          FROM (SELECT log_id, pg_catalog.max(position) AS position FROM shardman.row_log_applied GROUP BY log_id) AS l",
     )?;
-    serde_json::from_str(&json.unwrap_or_default()).map_err(unreadable)
+    serde_json::from_str(&json.required("the list of row logs")?).map_err(unreadable)
 }
 
 fn unreadable(error: serde_json::Error) -> Report {
     Report::internal("could not read the shardman catalogs").detail(error.to_string())
 }
 
-/// Each sequence behind the block that it may be in. Its position is in the WAL before a
-/// value is drawn; how many have been drawn since need not be.
+/// Each sequence with the first value beyond the block that it may be in. Its position is in the WAL before a value is
+/// drawn; how many have been drawn since need not be.
 fn sequences() -> Result<Vec<(cluster::SequenceId, metadata::SequenceBounds, Option<i64>)>, Report>
 {
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -283,7 +285,8 @@ fn sequences() -> Result<Vec<(cluster::SequenceId, metadata::SequenceBounds, Opt
         let name = qualified_name(sequence.rel);
         let at = Spi::get_one::<i64>(&format!("SELECT last_value FROM {name}"))?;
         let block = i128::from(bounds.increment) * i128::from(sequence.block_size);
-        let next = i64::try_from(i128::from(at.unwrap_or(bounds.first)) + block).ok();
+        let next =
+            i64::try_from(i128::from(at.required("the last value of a sequence")?) + block).ok();
         Ok((sequence.id, bounds, next.filter(|next| bounds.contains(*next))))
     });
     behind.collect()

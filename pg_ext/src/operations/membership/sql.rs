@@ -9,6 +9,7 @@ use raft::{RaftState, RaftStatus, Request, Response};
 
 use super::{address_change, create, credential_change, join, leave, restore};
 use crate::catalog::queries;
+use crate::jobs::log::unexpected_response;
 use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::secrets::hide_statement;
 use crate::node::session_kind::is_node_session;
@@ -105,8 +106,8 @@ fn my_id() -> Option<i32> {
     my_identity_if_any().or_raise().map(|identity| number(identity.node_id))
 }
 
-/// Of this server's library, of its database's objects, and of what the cluster can use: none
-/// outside of one and on a standby.
+/// The versions of this server's library, of its catalogue, and of the features that the cluster can use. The last is
+/// NULL outside of a cluster and on a standby.
 #[pg_extern(sql = false)]
 fn version_info() -> TableIterator<
     'static,
@@ -136,11 +137,11 @@ fn describe_server() -> String {
 fn raft_status_json() -> String {
     match log_client::ask(&Request::Status).or_raise() {
         Response::Status(status) => as_json(status),
-        _ => String::from("{}"),
+        _ => unexpected_response().raise(),
     }
 }
 
-/// Null if there is no leader, or none for this node.
+/// The leader's status as JSON; NULL if this node reaches no leader.
 #[pg_extern(sql = false)]
 fn leader_status_json() -> Option<String> {
     match log_client::try_ask(&Request::LeaderStatus).or_raise() {
@@ -150,7 +151,7 @@ fn leader_status_json() -> Option<String> {
 }
 
 fn as_json(status: RaftStatus) -> String {
-    // The state is a word; what stopped a stopped one is in the server log.
+    // The state is reported as the name of its variant.
     let state = serde_json::to_value(&status.state).unwrap_or_default();
     let state = match state.as_object().and_then(|object| object.keys().next()) {
         Some(word) => word.clone(),
@@ -175,7 +176,7 @@ fn as_json(status: RaftStatus) -> String {
     .to_string()
 }
 
-/// Has another voter lead the metadata log: this one, or the next that can.
+/// Transfers the leadership of the metadata log to `node`, or else to the next voter that can lead.
 #[pg_extern(sql = false)]
 fn transfer_leadership(node: Option<i32>) -> Option<i32> {
     let to = node.map(node_id);
@@ -185,7 +186,7 @@ fn transfer_leadership(node: Option<i32>) -> Option<i32> {
     }
 }
 
-/// Forgets the cluster, if it has forgotten this server, and what there is of its tables.
+/// Leaves a cluster that has removed this server, and drops its tables on request.
 #[pg_extern(sql = false)]
 fn leave_cluster(drop_tables: bool) {
     if !drop_tables || my_identity_if_any().or_raise().is_some() {
@@ -208,7 +209,7 @@ fn raft_rpc(frame: Vec<u8>) -> Vec<u8> {
     }
     match log_client::ask(&Request::Rpc(frame)).or_raise() {
         Response::Rpc(answer) => answer,
-        _ => Vec::new(),
+        _ => unexpected_response().raise(),
     }
 }
 
@@ -232,7 +233,7 @@ fn check_member(cluster_id: &str, node_id: i32, system_identifier: i64) -> i32 {
     number(identity.node_id)
 }
 
-/// No node has a number that does not fit.
+/// Converts an argument to a node id. A negative number becomes 0, which no node has.
 fn node_id(number: i32) -> NodeId {
     NodeId(u32::try_from(number).unwrap_or(0))
 }

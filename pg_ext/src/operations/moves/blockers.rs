@@ -1,5 +1,4 @@
-//! Who keeps a move waiting: sessions and prepared transactions, by name, so that
-//! somebody can do something about them.
+//! Names the sessions and prepared transactions that block a move, for the job's message.
 
 use cluster::rebalance::Relocation;
 use pg::Report;
@@ -9,10 +8,10 @@ use super::cutover::subpartitions;
 use crate::catalog::ActingAs;
 use crate::partitions::lookup::leaves;
 
-/// Transactions that are younger will soon be over.
-const OLD: &str = "1 s";
+/// The age from which on a transaction is reported. Younger ones will probably end soon.
+const MIN_BLOCKER_AGE: &str = "1 s";
 
-/// Who has locks on the tables of the move here, which the switch has to wait for.
+/// The local holders of locks on the move's tables, for which the cutover has to wait.
 pub fn holders_of_locks(relocation: &Relocation) -> Result<Vec<String>, Report> {
     let leaves = leaves(relocation)?;
     let rels: Vec<_> = leaves
@@ -61,8 +60,8 @@ pub fn old_transactions() -> Result<Vec<String>, Report> {
     )
 }
 
-/// Prints those of `old` and `prepared` that are not over at once, the oldest first. No statements: whoever
-/// may read the job's message might not read them.
+/// Describes the long transactions in the queries `old` and `prepared` of `with`, oldest first. Their statements are
+/// omitted, since readers of the job's message may lack the privilege to see them.
 fn list(with: &str, rels: Option<Vec<pg_sys::Oid>>) -> Result<Vec<String>, Report> {
     let found = Spi::get_one_with_args::<Vec<String>>(
         &format!(
@@ -76,7 +75,7 @@ fn list(with: &str, rels: Option<Vec<pg_sys::Oid>>) -> Result<Vec<String>, Repor
                               pg_catalog.date_trunc('second', prepared)), prepared
                    FROM prepared) AS found
              WHERE since OPERATOR(pg_catalog.<)
-                   (pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) '{OLD}'::pg_catalog.interval)"
+                   (pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) '{MIN_BLOCKER_AGE}'::pg_catalog.interval)"
         ),
         &[rels.unwrap_or_default().into()],
     )?;

@@ -8,25 +8,25 @@ use cluster::rebalance::{
 use cluster::sharding::MOVING_SCHEMA;
 use fdw::session;
 use pg::Report;
+use pg::rows::parse_first;
 use pgrx::prelude::*;
 
-use super::destination::{IS_IT, evict_others, key};
+use super::destination::{MATCHES_KEY, key, terminate_writers};
 use crate::catalog::ActingAs;
 use crate::partitions::lookup::{Leaf, find, leaves, owner_of};
-use crate::transfer::{execute, mark_generated, set_up};
+use crate::transfer::{execute, mark_generated, set_apply_settings};
 
-/// Changes of one round, and those of the transaction that exceeds it.
-const CHANGES_TOGETHER: &str = "20000";
+/// A round reads this many changes, and the rest of the transaction that exceeds the number.
+const CHANGES_PER_ROUND: u64 = 20_000;
 
-/// One round. The last one leaves the slot where it is: advancing it reads all of the
-/// changes once more.
+/// Applies one round of changes. The last round does not advance the slot, which would read all changes once more.
 pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Report> {
     let leaves = leaves(relocation)?;
     let (snapshot, applied) = {
         let _acting = ActingAs::owner_of_the_catalogs();
         for leaf in &leaves {
             if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
-                evict_others(table)?;
+                terminate_writers(table)?;
             }
         }
         state(relocation)?
@@ -40,45 +40,47 @@ pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Repo
     let slot = relocation.name();
     let released = if is_last { Lsn::default() } else { applied }.to_string();
     let until = ask("SELECT shardman.move_forward($1, $2)", &[Some(&slot), Some(&released)])?;
-    let until = until.into_iter().next().and_then(|row| row.into_iter().next().flatten());
-    let until: Lsn = until.unwrap_or_default().parse().map_err(|()| damaged("position"))?;
+    let until = read_position(&until)?;
     let rows = ask(
         "SELECT data, lsn FROM shardman.move_changes($1, $2::pg_catalog.int4)",
-        &[Some(&slot), Some(CHANGES_TOGETHER)],
+        &[Some(&slot), Some(&CHANGES_PER_ROUND.to_string())],
     )?;
-    // What is evaluated is the owners': checks and generated columns.
+    // Checks and generated columns are evaluated as the tables' owners.
     let owner = |leaf: &Leaf| Ok((leaf.name.clone(), owner_of(leaf.parent)?));
     let owners = leaves.iter().map(owner).collect::<Result<_, Report>>()?;
-    set_up(MOVING_SCHEMA, &leaves, true)?;
-    // Keys that the source checks late.
+    set_apply_settings(MOVING_SCHEMA, &leaves, true)?;
+    // The source may have deferred its keys, too.
     Spi::run("SET CONSTRAINTS ALL DEFERRED")?;
-    // The slot lets go of what is noted as applied: a crash must not take that back.
+    // The slot discards what is recorded as applied, so that record must survive a crash.
     Spi::run("SET LOCAL synchronous_commit = on")?;
     let mut round = Round { snapshot, applied, ends: applied, changes: 0, owners };
     round.run(&rows)?;
-    check_late_keys()?;
-    // Nothing was left out: the position is behind everything that was read.
-    let is_all = round.changes < 20_000;
+    check_deferred_keys()?;
+    // If the limit was not reached, everything before `until` has been read.
+    let is_all = round.changes < CHANGES_PER_ROUND;
     let reached = if is_all { round.ends.max(until) } else { round.ends };
     let _acting = ActingAs::owner_of_the_catalogs();
     let [group, partition] = key(relocation);
     let behind = if is_all { 0 } else { 1 };
     let now = ask("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text", &[])?;
-    let now = now.into_iter().next().and_then(|row| row.into_iter().next().flatten());
-    let now: Lsn = now.unwrap_or_default().parse().map_err(|()| damaged("position"))?;
+    let now = read_position(&now)?;
     let behind = now.0.saturating_sub(reached.0).max(behind);
     Spi::run_with_args(
         &format!(
-            "UPDATE shardman.move SET applied = $3::pg_catalog.pg_lsn, behind = $4 WHERE {IS_IT}"
+            "UPDATE shardman.move SET applied = $3::pg_catalog.pg_lsn, behind = $4 WHERE {MATCHES_KEY}"
         ),
         &[group, partition, reached.to_string().into(), (behind as i64).into()],
     )?;
     Ok(CaughtUp { applied: reached, behind, changes: round.changes, is_all })
 }
 
-/// Code of the tables' owners may have put something off, too. At COMMIT it would run as this session's
-/// user, so it runs here, as a role that may do next to nothing.
-fn check_late_keys() -> Result<(), Report> {
+fn read_position(rows: &[Vec<Option<String>>]) -> Result<Lsn, Report> {
+    parse_first::<String>(rows)?.parse().map_err(|()| damaged("position"))
+}
+
+/// Runs the deferred checks, as a role with almost no privileges. Code of the tables' owners may have deferred
+/// something, too, which at COMMIT would run as this session's user.
+fn check_deferred_keys() -> Result<(), Report> {
     let _acting = ActingAs::restricted(pg_sys::Oid::from(pg_sys::ROLE_PG_CHECKPOINT));
     Ok(Spi::run("SET CONSTRAINTS ALL IMMEDIATE")?)
 }
@@ -87,10 +89,10 @@ fn state(relocation: &Relocation) -> Result<(String, Lsn), Report> {
     Spi::connect_mut(|client| {
         let query = format!(
             "SELECT snapshot, coalesce(applied, '0/0')::pg_catalog.text FROM shardman.move
-             WHERE {IS_IT} FOR UPDATE"
+             WHERE {MATCHES_KEY} FOR UPDATE"
         );
         let mut rows = client.update(&query, None, &key(relocation))?;
-        let row = rows.next().ok_or_else(|| taken_back(relocation))?;
+        let row = rows.next().ok_or_else(|| registration_lost(relocation))?;
         let snapshot = row.get::<String>(1)?.ok_or_else(|| damaged("snapshot"))?;
         let applied = row.get::<String>(2)?.unwrap_or_default();
         Ok((snapshot, applied.parse().map_err(|()| damaged("position"))?))
@@ -103,7 +105,7 @@ struct Round {
     applied: Lsn,
     ends: Lsn,
     changes: u64,
-    /// Of the sharded tables, by the names of the partitions.
+    /// The owners of the sharded tables, by partition name.
     owners: HashMap<String, pg_sys::Oid>,
 }
 
@@ -128,7 +130,7 @@ impl Round {
                     }
                     self.ends = self.ends.max(end);
                 }
-                // Relations are told once, in whichever transaction is the first.
+                // A relation is described only once, possibly in a transaction that is skipped.
                 Change::Relation(mut relation) => {
                     mark_generated(MOVING_SCHEMA, &mut relation)?;
                     for statement in
@@ -181,8 +183,8 @@ fn malformed(error: Malformed) -> Report {
     damaged("change").detail(error.to_string())
 }
 
-/// A change of the tables takes the registration of a replica's job away, which then starts again.
-fn taken_back(Relocation { group, partition, .. }: &Relocation) -> Report {
+/// The error for a replica build whose registration a schema change has deleted. The job then starts again.
+fn registration_lost(Relocation { group, partition, .. }: &Relocation) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!(

@@ -1,18 +1,19 @@
-//! The copy: the source's COPY TO STDOUT is the input of a COPY FROM here, piece by
-//! piece, slowed down if asked to.
+//! The initial copy: the source's COPY TO STDOUT feeds a local COPY FROM, throttled on request.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::ffi::{CString, c_int, c_void};
+use std::ffi::{c_int, c_void};
 
 use cluster::identifier::quote_identifier;
 use cluster::rebalance::{CopiedSnapshot, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA};
 use fdw::session::{self, CopyOut, Remote};
-use pg::{OrRaise, Report};
+use pg::lists::list_of;
+use pg::strings::string_node;
+use pg::{OrRaise, Report, rows};
 use pgrx::prelude::*;
 
-use super::destination::{IS_IT, evict_others, key, lock_row};
+use super::destination::{MATCHES_KEY, key, lock_row, terminate_writers};
 use crate::catalog::ActingAs;
 use crate::partitions::lookup::{Leaf, find, leaves, owner_of};
 use crate::transfer::{self, Pace, with_base_types};
@@ -20,19 +21,18 @@ use crate::transfer::{self, Pace, with_base_types};
 /// What COPY FROM reads.
 struct Input {
     from: CopyOut,
-    /// What has come, taken up to `taken`.
+    /// The received bytes, of which the first `taken` have been consumed.
     data: Vec<u8>,
     taken: usize,
     pace: Pace,
 }
 
 thread_local! {
-    /// While COPY FROM runs: PostgreSQL passes nothing to its source of data.
+    /// The input of the running COPY FROM. PostgreSQL passes no argument to its data source callback.
     static INPUT: RefCell<Option<Input>> = const { RefCell::new(None) };
 }
 
-/// Copies all rows within the running transaction, which is REPEATABLE READ, and
-/// notes the snapshot they were read with.
+/// Copies all rows in the current transaction, which must be REPEATABLE READ, and records the source's snapshot.
 pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     let leaves = leaves(relocation)?;
     let mut tables = Vec::new();
@@ -40,7 +40,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         for leaf in &leaves {
             let table = find(MOVING_SCHEMA, &leaf.name).ok_or_else(|| gone(leaf))?;
-            evict_others(table)?;
+            terminate_writers(table)?;
             Spi::run(&format!(
                 "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE",
                 leaf.within(MOVING_SCHEMA)
@@ -50,8 +50,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     }
     let source = session::for_node(relocation.source)?;
     let snapshot = source.query("SELECT pg_catalog.pg_current_snapshot()::pg_catalog.text", &[])?;
-    let snapshot = snapshot.into_iter().next().and_then(|row| row.into_iter().next().flatten());
-    let snapshot = snapshot.unwrap_or_default();
+    let snapshot: String = rows::parse_first(&snapshot)?;
     CopiedSnapshot::parse(&snapshot).map_err(|error| {
         Report::new(
             PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
@@ -59,7 +58,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         )
         .detail(error.to_string())
     })?;
-    transfer::set_up(MOVING_SCHEMA, &leaves, true)?;
+    transfer::set_apply_settings(MOVING_SCHEMA, &leaves, true)?;
     Spi::run("SET CONSTRAINTS ALL DEFERRED")?;
     Spi::run("SET LOCAL synchronous_commit = on")?;
     let mut pace = Pace::begin();
@@ -74,12 +73,12 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     lock_row(relocation)?;
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE {IS_IT}"),
+        &format!("UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE {MATCHES_KEY}"),
         &[group, partition, snapshot.into(), (rows as i64).into()],
     )?)
 }
 
-/// Returns the number of rows.
+/// Copies the rows of one leaf into `table`, and returns their number.
 fn copy_leaf(
     leaf: &Leaf,
     table: pg_sys::Oid,
@@ -126,11 +125,10 @@ impl Drop for Leftover {
     }
 }
 
-/// COPY FROM, without PostgreSQL's check of rights on leaves, which nobody has.
+/// COPY FROM, without PostgreSQL's check of privileges on leaves, which nobody has.
 fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
     const LOCK: c_int = pg_sys::RowExclusiveLock as c_int;
-    // SAFETY: guarded calls, in the order in which PostgreSQL's COPY makes them; the
-    // list holds String nodes of palloc'd names.
+    // SAFETY: the calls follow the order of PostgreSQL's COPY; the list holds String nodes of palloc'd names.
     unsafe {
         let state = pg_sys::make_parsestate(std::ptr::null_mut());
         let relation = pg_sys::table_open(table, LOCK);
@@ -142,12 +140,7 @@ fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
             false,
             false,
         );
-        let mut names = std::ptr::null_mut();
-        for column in columns {
-            let name = CString::new(column.as_str()).unwrap_or_default();
-            let name = pg_sys::makeString(pg_sys::pstrdup(name.as_ptr()));
-            names = pg_sys::lappend(names, name.cast());
-        }
+        let names = list_of(columns.iter().map(|column| string_node(column.as_bytes())));
         let copy = with_base_types(table, || {
             pg_sys::BeginCopyFrom(
                 state,
@@ -172,7 +165,7 @@ fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
 /// mean the end.
 #[pg_guard]
 unsafe extern "C-unwind" fn next_bytes(into: *mut c_void, least: c_int, most: c_int) -> c_int {
-    // Taken out meanwhile: what waits below may raise.
+    // The input is taken out rather than borrowed, since the waits below may raise an error.
     let Some(mut input) = INPUT.take() else { return 0 };
     // SAFETY: PostgreSQL's buffer has room for `most` bytes.
     let into = unsafe { std::slice::from_raw_parts_mut(into.cast::<u8>(), most.max(0) as usize) };
@@ -182,7 +175,7 @@ unsafe extern "C-unwind" fn next_bytes(into: *mut c_void, least: c_int, most: c_
 }
 
 impl Input {
-    /// Returns how many bytes were put there.
+    /// Fills `into` with at least `least` bytes, unless the data ends, and returns their number.
     fn fill(&mut self, into: &mut [u8], least: usize) -> Result<usize, Report> {
         let most = self.pace.at_once(into.len()).max(least);
         let mut filled = 0;

@@ -1,10 +1,8 @@
-//! What each node does in the distributed transactions of a move: its beginning,
-//! its end, and the switch.
+//! Each node's part in the distributed transactions of a move: its registration, its cutover, and its end.
 //!
-//! In the switch the partition's table and its foreign table change places on
-//! the source and on the destination; on all nodes the shard map changes. Whoever
-//! used the partition waits for it, or finds no table of that name and is told to
-//! run the statement again; nobody finds an empty table.
+//! In the cutover the partition's table and its foreign table change places on the source and the destination, and the
+//! shard map changes on all nodes. A concurrent statement waits, or finds no table of that name and has to be retried.
+//! No statement finds an empty table.
 #![allow(unsafe_code)]
 
 use cluster::NodeId;
@@ -12,11 +10,10 @@ use cluster::ddl::DroppedReplicas;
 use cluster::jobs::JobId;
 use cluster::rebalance::{MoveCommand, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
-use pg::Report;
-use pg::syscache;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
-use super::destination::{IS_IT, key};
+use super::destination::{MATCHES_KEY, key};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, move_partition, queries, ranges};
 use crate::ddl::common::range_limits;
@@ -43,16 +40,15 @@ pub fn apply(command: &MoveCommand) -> Result<(), Report> {
         MoveCommand::Forget(relocation) => forget(relocation),
         MoveCommand::GetReady(relocation) => leaves(relocation).map(drop),
         MoveCommand::Lock { relocation, timeout_ms } => lock(relocation, *timeout_ms),
-        MoveCommand::Switch(relocation) => switch(relocation, MOVING_SCHEMA, me),
+        MoveCommand::Switch(relocation) => cut_over(relocation, MOVING_SCHEMA, me),
     }
 }
 
-/// This node's part where a partition goes on from its replica: the table that is in that schema
-/// on the destination.
+/// This node's part in the promotion of a replica: a cutover to the replica's tables on the destination.
 pub fn apply_promotion(relocation: &Relocation) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
-    switch(relocation, REPLICA_SCHEMA, my_identity()?.node_id)?;
+    cut_over(relocation, REPLICA_SCHEMA, my_identity()?.node_id)?;
     // Dropping a temporary view of another session would forbid PREPARE TRANSACTION.
     // SAFETY: the backend's own flags. Jobs and node sessions have no temporary tables whose buffers would need it.
     unsafe { pg_sys::MyXactFlags &= !(pg_sys::XACT_FLAGS_ACCESSEDTEMPNAMESPACE as i32) };
@@ -64,7 +60,7 @@ fn register(relocation: &Relocation) -> Result<(), Report> {
     let [group, partition] = key(relocation);
     // Waits for a move before this one that is not finished here.
     let at = Spi::get_one_with_args::<i32>(
-        &format!("SELECT (SELECT node_id FROM shardman.placement WHERE {IS_IT} FOR UPDATE)"),
+        &format!("SELECT (SELECT node_id FROM shardman.placement WHERE {MATCHES_KEY} FOR UPDATE)"),
         &[group, partition],
     )?;
     if at != Some(relocation.source.0 as i32) {
@@ -94,15 +90,14 @@ fn register(relocation: &Relocation) -> Result<(), Report> {
     match other {
         Some(job) if job != relocation.job => Err(registered_by(JobId(job as u64), relocation)?),
         _ if relocation.stays => Ok(Spi::run_with_args(
-            &format!("UPDATE shardman.move SET stays = true WHERE {IS_IT}"),
+            &format!("UPDATE shardman.move SET stays = true WHERE {MATCHES_KEY}"),
             &key(relocation),
         )?),
         _ => Ok(()),
     }
 }
 
-/// The refusal of a second job for a partition. It passes if the first one is over, since this node is
-/// about to clear its row away.
+/// The error for a second job on a partition. It is transient if the first has ended, whose row will soon be deleted.
 fn registered_by(other: JobId, relocation: &Relocation) -> Result<Report, Report> {
     let Relocation { group, partition, .. } = relocation;
     if confirmed_metadata()?.jobs().has_ended(other) {
@@ -123,13 +118,14 @@ fn registered_by(other: JobId, relocation: &Relocation) -> Result<Report, Report
 fn forget(relocation: &Relocation) -> Result<(), Report> {
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
-        &format!("DELETE FROM shardman.move WHERE {IS_IT} AND job_id OPERATOR(pg_catalog.=) $3"),
+        &format!(
+            "DELETE FROM shardman.move WHERE {MATCHES_KEY} AND job_id OPERATOR(pg_catalog.=) $3"
+        ),
         &[group, partition, relocation.job.into()],
     )?)
 }
 
-/// Parents first, as every statement does, then leaves: those are all that
-/// statements of other nodes lock.
+/// Locks the parents first, as every statement does, and then the leaves, which alone statements of other nodes lock.
 fn lock(relocation: &Relocation, timeout_ms: u32) -> Result<(), Report> {
     let leaves = leaves(relocation)?;
     let relations = leaves.iter().map(|leaf| leaf.parent).chain(leaves.iter().map(|leaf| leaf.oid));
@@ -145,34 +141,37 @@ pub fn subpartitions(leaves: &[Leaf]) -> Result<Vec<pg_sys::Oid>, Report> {
     Ok(found.unwrap_or_default())
 }
 
-fn switch(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Report> {
+fn cut_over(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Report> {
     let leaves = leaves(relocation)?;
     if me == relocation.source {
-        give_away(&leaves, copies)?;
+        make_remote(&leaves, copies)?;
     } else if me == relocation.destination {
-        leaves.iter().try_for_each(|leaf| take_over(leaf, copies))?;
+        leaves.iter().try_for_each(|leaf| make_local(leaf, copies))?;
         let partition = relocation.partition.0;
         leaves.iter().try_for_each(|leaf| enforce_from_now_on(leaf.parent, partition))?;
     } else {
-        // Plans that were made of where it was.
+        // Invalidate the plans that name the partition's former node.
         for leaf in leaves {
             syscache::invalidate_relation(leaf.oid);
         }
     }
     move_partition(relocation)?;
-    // They were replicas of what the source has written.
+    // The partition's replicas followed the former source.
     let Relocation { group, partition, .. } = *relocation;
-    replicas::let_go(&DroppedReplicas { group, partition: Some(partition), node: None })?;
+    replicas::drop_replicas(&DroppedReplicas { group, partition: Some(partition), node: None })?;
     forget(relocation)
 }
 
-/// The tables go, together, since they may have foreign keys to each other, and
-/// foreign tables take their places. All their rows are elsewhere, as of now.
-fn give_away(leaves: &[Leaf], copies: &str) -> Result<(), Report> {
+/// Replaces local partitions, whose rows are all on another node by now, with foreign tables. They are dropped
+/// together, since they may have foreign keys to each other.
+fn make_remote(leaves: &[Leaf], copies: &str) -> Result<(), Report> {
     let bounds = leaves.iter().map(Bound::of).collect::<Result<Vec<_>, _>>()?;
     let names: Vec<_> = leaves.iter().map(|leaf| leaf.within(LEAF_SCHEMA)).collect();
     Spi::run(&format!("DROP TABLE {} {}", names.join(", "), drop_behaviour(copies)))?;
-    leaves.iter().zip(bounds).try_for_each(|(leaf, bound)| stand_in(leaf, &bound.clause))
+    leaves
+        .iter()
+        .zip(bounds)
+        .try_for_each(|(leaf, bound)| create_foreign_table(leaf, &bound.clause))
 }
 
 /// Any role can create a view on a leaf. That may fail a move, but must not hold up a failover.
@@ -180,7 +179,7 @@ fn drop_behaviour(copies: &str) -> &'static str {
     if copies == REPLICA_SCHEMA { "CASCADE" } else { "RESTRICT" }
 }
 
-fn stand_in(leaf: &Leaf, bound: &str) -> Result<(), Report> {
+fn create_foreign_table(leaf: &Leaf, bound: &str) -> Result<(), Report> {
     let parent = leaf.parent_name();
     let owner = role_name(owner_of(leaf.parent)?);
     let triggers = RowTriggers::hide(leaf.parent)?;
@@ -194,8 +193,8 @@ fn stand_in(leaf: &Leaf, bound: &str) -> Result<(), Report> {
     Ok(Spi::run(&format!("ALTER FOREIGN TABLE {foreign} OWNER TO {owner}"))?)
 }
 
-/// The foreign table goes, the copy in that schema takes its place.
-pub fn take_over(leaf: &Leaf, copies: &str) -> Result<(), Report> {
+/// Replaces a remote partition with its copy in the schema `copies`.
+pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
     let Some(oid) = find(copies, &leaf.name) else {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -217,14 +216,14 @@ pub fn take_over(leaf: &Leaf, copies: &str) -> Result<(), Report> {
     // Replicas that release 0.2.0 made still have the name that PostgreSQL chose.
     rename_array_type(leaf, copies)?;
     Spi::run(&format!("ALTER TABLE {copy} SET SCHEMA {LEAF_SCHEMA}"))?;
-    // The sharded table may have changed hands since the copy was made.
+    // The sharded table's owner may have changed since the copy was made.
     let owner = role_name(owner_of(leaf.parent)?);
     Spi::run(&format!("ALTER TABLE {table} OWNER TO {owner}"))?;
     ranges::align_owners()?;
     bound.attach(oid)
 }
 
-/// A job may be building an index on a replica. It goes on with the partition afterwards.
+/// Terminates the index builds on a replica. Their jobs continue on the promoted partition.
 fn end_index_builds(copy: pg_sys::Oid) -> Result<(), Report> {
     Ok(Spi::run_with_args(
         "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_progress_create_index

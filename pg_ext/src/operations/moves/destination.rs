@@ -1,12 +1,12 @@
 //! The destination's part of a move: tables to copy to, and their indexes. They
-//! stand in a schema of their own until the switch, under the leaves' names.
+//! stand in a schema of their own until the cutover, under the leaves' names.
 
 use cluster::identifier::quote_identifier;
 use cluster::rebalance::{
     Index, LeafDescription, ObservedDestination, Relocation, SourceDescription,
 };
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA};
-use pg::Report;
+use pg::{Report, rows};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
@@ -15,20 +15,21 @@ use crate::catalog::ActingAs;
 use crate::catalog::printed::as_printed;
 use crate::ha::replicas::is_held;
 use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
-use crate::transfer::{has_key, index_name, make_finder, make_like_parent};
+use crate::transfer::{create_lookup_index, has_key, index_name, make_like_parent};
 
 /// The key of a move in `shardman.move`.
 pub fn key(relocation: &Relocation) -> [DatumWithOid<'static>; 2] {
     key_of(relocation.place())
 }
 
-/// The same of any move of a partition.
+/// The key of a partition in `shardman.move` and `shardman.placement`.
 pub fn key_of((group, partition): Place) -> [DatumWithOid<'static>; 2] {
     [(group.0 as i64).into(), i32::from(partition.0).into()]
 }
 
-/// The condition of it, with the key as $1 and $2.
-pub const IS_IT: &str = "group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2";
+/// The SQL condition that matches a partition whose [`key`] is in $1 and $2.
+pub const MATCHES_KEY: &str =
+    "group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2";
 
 /// Locks the job's row for a transaction that has locked tables. A change of the schema deletes the row
 /// of a replica that is being built and then waits for those tables. To wait for the row would be a
@@ -38,12 +39,12 @@ pub fn lock_row(relocation: &Relocation) -> Result<(), Report> {
         return Ok(());
     }
     Ok(Spi::run_with_args(
-        &format!("SELECT FROM shardman.move WHERE {IS_IT} FOR NO KEY UPDATE NOWAIT"),
+        &format!("SELECT FROM shardman.move WHERE {MATCHES_KEY} FOR NO KEY UPDATE NOWAIT"),
         &key(relocation),
     )?)
 }
 
-/// What there is.
+/// Reports how far the move has come on the destination.
 pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let leaves = leaves(relocation)?;
@@ -51,15 +52,10 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     // Made in one transaction: all or none, unless somebody dropped one.
     let has_leaves = present > 0;
     let is_whole = present == leaves.len();
-    let found = Spi::connect(|client| -> Result<_, Report> {
-        let query =
-            format!("SELECT snapshot IS NOT NULL, is_indexed FROM shardman.move WHERE {IS_IT}");
-        let mut rows = client.select(&query, None, &key(relocation))?;
-        Ok(match rows.next() {
-            Some(row) => (row.get::<bool>(1)? == Some(true), row.get::<bool>(2)? == Some(true)),
-            None => (false, false),
-        })
-    })?;
+    let query =
+        format!("SELECT snapshot IS NOT NULL, is_indexed FROM shardman.move WHERE {MATCHES_KEY}");
+    // There is no row before the move is registered.
+    let found = rows::select::<(bool, bool)>(&query, &key(relocation))?.pop().unwrap_or_default();
     Ok(ObservedDestination {
         has_leaves,
         is_copied: is_whole && found.0,
@@ -68,7 +64,7 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     })
 }
 
-/// Makes tables like the parents, without indexes, anew.
+/// Creates empty copies without indexes, in place of those of an earlier attempt.
 pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     drop_copies(relocation.place())?;
@@ -83,7 +79,7 @@ pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> 
     forget_progress(relocation.place())?;
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE {IS_IT}"),
+        &format!("UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE {MATCHES_KEY}"),
         &[group, partition, bytes.into(), rows.into()],
     )?)
 }
@@ -113,13 +109,13 @@ pub fn make_indexes(
             in_tablespace(index.tablespace.as_deref(), || as_printed(|| make_index(&leaf, index)))?;
         }
         if find(MOVING_SCHEMA, &leaf.name).map(has_key).transpose()? == Some(false) {
-            make_finder(&leaf, MOVING_SCHEMA)?;
+            create_lookup_index(&leaf, MOVING_SCHEMA)?;
         }
         Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
     }
     lock_row(relocation)?;
     Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET is_indexed = true WHERE {IS_IT}"),
+        &format!("UPDATE shardman.move SET is_indexed = true WHERE {MATCHES_KEY}"),
         &key(relocation),
     )?)
 }
@@ -177,7 +173,7 @@ pub fn discard(place: Place) -> Result<(), Report> {
 fn drop_copies((group, partition): Place) -> Result<(), Report> {
     for leaf in leaves_of(group, partition)? {
         if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
-            evict_others(table)?;
+            terminate_writers(table)?;
             Spi::run(&format!("DROP TABLE {}", leaf.within(MOVING_SCHEMA)))?;
         }
     }
@@ -189,14 +185,14 @@ fn forget_progress(place: Place) -> Result<(), Report> {
         &format!(
             "UPDATE shardman.move
              SET snapshot = NULL, applied = NULL, is_indexed = false, rows_copied = NULL, behind = NULL
-             WHERE {IS_IT}"
+             WHERE {MATCHES_KEY}"
         ),
         &key_of(place),
     )?)
 }
 
 /// Ends sessions that still fill a table for a driver that is gone.
-pub fn evict_others(table: pg_sys::Oid) -> Result<(), Report> {
+pub fn terminate_writers(table: pg_sys::Oid) -> Result<(), Report> {
     Ok(Spi::run_with_args(
         "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_locks
          WHERE locktype OPERATOR(pg_catalog.=) 'relation' AND relation OPERATOR(pg_catalog.=) $1
@@ -209,12 +205,12 @@ pub fn evict_others(table: pg_sys::Oid) -> Result<(), Report> {
     )?)
 }
 
-/// Takes note of what is being done.
-pub fn note(relocation: &Relocation, phase: &str) -> Result<(), Report> {
+/// Records the phase of the move in `shardman.move`.
+pub fn record_phase(relocation: &Relocation, phase: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let [group, partition] = key(relocation);
     Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET phase = $3 WHERE {IS_IT}"),
+        &format!("UPDATE shardman.move SET phase = $3 WHERE {MATCHES_KEY}"),
         &[group, partition, phase.into()],
     )?)
 }

@@ -10,16 +10,16 @@ use cluster::rebalance::{
     CaughtUp, Lsn, MoveCommand, MoveWork, Observed, ObservedDestination, Relocation,
     SourceDescription, Step, next_step,
 };
-use pg::Report;
 use pg::json::{read_answer, to_json};
 use pg::transaction::in_transaction;
+use pg::{Report, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use serde::de::DeserializeOwned;
 
 use super::cutover;
-use super::destination::{IS_IT, key};
-use super::pause::Pause;
+use super::destination::{MATCHES_KEY, key};
+use super::pause::CutoverTimer;
 use crate::catalog::{Member, forget_registry, registry, replica_levels};
 use crate::ddl::common::in_use::{group_is_gone, has_gone_on};
 use crate::node::identity::my_identity;
@@ -27,43 +27,42 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
-use crate::transfer::sleep;
 
-/// The switch is tried when no more WAL than this is unread.
+/// The cutover is tried when no more WAL than this is unread.
 const FEW_BYTES: u64 = 256 * 1024;
-/// Right before it, rounds go on until one has no more changes than this, or for as
-/// many rounds.
+/// Just before the cutover, up to [`LAST_ROUNDS`] rounds run until one has no more changes than this.
 const FEW_CHANGES: u64 = 50;
 const LAST_ROUNDS: u32 = 10;
-/// The last round of changes takes no longer, with everybody waiting.
-const LAST_ROUND: Duration = Duration::from_secs(3);
-/// Between two rounds of changes, and after a try of the switch.
-const PAUSE_MS: i64 = 200;
-const PAUSE_AFTER_TRY_MS: i64 = 700;
-/// The first try waits so long for each lock, the next one twice as long, up to
-/// `shardman.move_lock_timeout`. Statements that write to partitions of another node look
-/// at the parent there: two of them, begun at the source and at the destination, may
-/// stand between the switch and its locks, and it between them. Nothing but giving up
-/// helps then, the sooner the better.
+/// How long a move or replica build may apply its last changes while the partition is locked.
+const MOVE_FINAL_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay between two catch-up rounds of a move that finds no changes, or waits for locks.
+const MOVE_CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay before the cutover of a move is retried after a transient error.
+const CUTOVER_RETRY_INTERVAL: Duration = Duration::from_millis(700);
+/// The lock timeout of the first cutover attempt. It doubles with each attempt, up to `shardman.move_lock_timeout`.
+/// Statements that write to remote partitions access the parent on that node, so two of them, begun on the source and
+/// on the destination, may deadlock with the cutover. Only giving up helps then, the sooner the better.
 const FIRST_LOCK_TIMEOUT_MS: u32 = 25;
-/// The switch is tried so often although somebody has had a lock for a while.
-const TRIES_APART: Duration = Duration::from_secs(5);
+/// Interval at which the cutover of a move is attempted although a long transaction holds a lock on its tables.
+const BLOCKED_CUTOVER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A move under way.
 pub struct Driver<'a> {
     relocation: Relocation,
     source: AutonomousConnection,
     destination: AutonomousConnection,
-    tell: ReportProgress<'a>,
+    report_progress: ReportProgress<'a>,
 }
 
-/// Tells people what the move waits for; an empty word if for nothing. An error if
-/// the move is somebody else's by now.
+/// Shows users what the move waits for; an empty text clears the message. Fails if the job has another driver by now.
 pub type ReportProgress<'a> = &'a mut dyn FnMut(&str) -> Result<(), Report>;
 
 impl<'a> Driver<'a> {
-    /// Reaches the two nodes.
-    pub fn begin(relocation: Relocation, tell: ReportProgress<'a>) -> Result<Self, Report> {
+    /// Connects to the source and the destination.
+    pub fn begin(
+        relocation: Relocation,
+        report_progress: ReportProgress<'a>,
+    ) -> Result<Self, Report> {
         let (source, destination) = in_transaction(|| {
             forget_registry();
             let registry = registry()?;
@@ -78,7 +77,7 @@ impl<'a> Driver<'a> {
             Ok((member(relocation.source)?, member(relocation.destination)?))
         })?;
         let (source, destination) = (open(&source)?, open(&destination)?);
-        Ok(Driver { relocation, source, destination, tell })
+        Ok(Driver { relocation, source, destination, report_progress })
     }
 
     /// Takes steps until the partition is there and nothing is left of the move.
@@ -108,7 +107,7 @@ impl<'a> Driver<'a> {
             }
             let previous = last.replace(step);
             match step {
-                // A change of the schema may have ended an earlier attempt, and the wish for a replica.
+                // A schema change may have ended an earlier attempt, and the replica may no longer be wanted.
                 Step::Register if self.relocation.stays => {
                     self.clean_up()?;
                     self.register()?;
@@ -131,11 +130,11 @@ impl<'a> Driver<'a> {
                     let (relocation, description) = (self.relocation, self.describe()?);
                     self.at_destination(&MoveWork::MakeIndexes { relocation, description })?;
                 }
-                Step::CatchUp => self.catch_up_and_switch()?,
+                Step::CatchUp => self.catch_up_and_cut_over()?,
                 Step::CleanUp => self.clean_up()?,
                 // A promotion on the destination has done the move's work, but left its row.
                 Step::Finish if observed.is_registered => {
-                    self.everywhere(MoveCommand::Forget(self.relocation))?;
+                    everywhere(MoveCommand::Forget(self.relocation))?;
                 }
                 Step::Finish => return Ok(true),
             }
@@ -145,11 +144,11 @@ impl<'a> Driver<'a> {
     /// Undoes what was done, unless the partition is there already.
     pub fn give_up(&mut self) -> Result<(), Report> {
         self.clean_up()?;
-        self.everywhere(MoveCommand::Forget(self.relocation))
+        everywhere(MoveCommand::Forget(self.relocation))
     }
 
     fn register(&self) -> Result<(), Report> {
-        self.everywhere(MoveCommand::Register { relocation: self.relocation, after: None })
+        everywhere(MoveCommand::Register { relocation: self.relocation, after: None })
     }
 
     fn observe(&mut self) -> Result<Observed, Report> {
@@ -158,7 +157,7 @@ impl<'a> Driver<'a> {
             let [group, partition] = key(&relocation);
             let is_registered = Spi::get_one_with_args::<bool>(
                 &format!(
-                    "SELECT EXISTS (SELECT FROM shardman.move WHERE {IS_IT}
+                    "SELECT EXISTS (SELECT FROM shardman.move WHERE {MATCHES_KEY}
                         AND job_id OPERATOR(pg_catalog.=) $3)"
                 ),
                 &[group, partition, relocation.job.into()],
@@ -182,11 +181,11 @@ impl<'a> Driver<'a> {
     }
 
     fn at_source(&mut self, work: &MoveWork) -> Result<(), Report> {
-        have_done(&mut self.source, work)
+        run_work(&mut self.source, work)
     }
 
     fn at_destination(&mut self, work: &MoveWork) -> Result<(), Report> {
-        have_done(&mut self.destination, work)
+        run_work(&mut self.destination, work)
     }
 
     fn clean_up(&mut self) -> Result<(), Report> {
@@ -194,22 +193,20 @@ impl<'a> Driver<'a> {
         self.at_destination(&MoveWork::CleanUp(self.relocation))
     }
 
-    /// One distributed transaction over all nodes, which have the same schema.
-    fn everywhere(&self, command: MoveCommand) -> Result<(), Report> {
-        everywhere(command)
-    }
-
     fn make_slot(&mut self) -> Result<(), Report> {
         let old: Vec<String> = answer(&mut self.source, &MoveWork::OldTransactions)?;
         if !old.is_empty() {
             let source = self.relocation.source;
-            (self.tell)(&format!("waits for transactions of node {source}: {}", old.join("; ")))?;
+            (self.report_progress)(&format!(
+                "waits for transactions of node {source}: {}",
+                old.join("; ")
+            ))?;
         }
         self.at_source(&MoveWork::MakeSlot(self.relocation))?;
-        (self.tell)("")
+        (self.report_progress)("")
     }
 
-    /// One line; none if there is nobody any more, or the nodes cannot be asked.
+    /// Describes the blockers of the cutover in one line; `None` if there are none, or the nodes cannot be asked.
     fn holders_of_locks(&mut self) -> Option<String> {
         let work = MoveWork::HoldersOfLocks(self.relocation);
         let both = [
@@ -238,10 +235,10 @@ impl<'a> Driver<'a> {
         answer(&mut self.destination, &work)
     }
 
-    /// Returns without a switch if a promotion has taken the partition from the source.
-    fn catch_up_and_switch(&mut self) -> Result<(), Report> {
+    /// Returns without a cutover if a promotion has taken the partition from the source.
+    fn catch_up_and_cut_over(&mut self) -> Result<(), Report> {
         let mut last_try = Instant::now();
-        let mut told = None;
+        let mut last_logged = None;
         let mut timeout_ms = FIRST_LOCK_TIMEOUT_MS;
         loop {
             loop {
@@ -250,18 +247,17 @@ impl<'a> Driver<'a> {
                     break;
                 }
                 if round.changes == 0 {
-                    sleep(PAUSE_MS);
+                    wait::pause(MOVE_CATCH_UP_INTERVAL);
                 }
             }
             if in_transaction(|| has_left_source(&self.relocation))? {
-                return (self.tell)("");
+                return (self.report_progress)("");
             }
-            // While the switch waits for a lock, everybody waits behind it: so it is
-            // not tried too often in vain.
+            // Other sessions queue behind the cutover's lock requests, so hopeless attempts are kept rare.
             if let Some(holders) = self.holders_of_locks() {
-                (self.tell)(&format!("the switch waits for locks: {holders}"))?;
-                if last_try.elapsed() < TRIES_APART {
-                    sleep(PAUSE_MS);
+                (self.report_progress)(&format!("the switch waits for locks: {holders}"))?;
+                if last_try.elapsed() < BLOCKED_CUTOVER_RETRY_INTERVAL {
+                    wait::pause(MOVE_CATCH_UP_INTERVAL);
                     continue;
                 }
             }
@@ -270,26 +266,25 @@ impl<'a> Driver<'a> {
             let timeout_ms_now = timeout_ms.min(longest);
             let done = match self.relocation.stays {
                 true => self.begin_replica(timeout_ms_now),
-                false => self.switch(timeout_ms_now),
+                false => self.cut_over(timeout_ms_now),
             };
             match done {
-                Ok(()) => return (self.tell)(""),
-                Err(report) if is_passing(&report) => {
-                    // The same reason is told once, not every time.
-                    if told.as_ref() != Some(&report.message) {
+                Ok(()) => return (self.report_progress)(""),
+                Err(report) if can_retry_cutover(&report) => {
+                    // Log each reason only once.
+                    if last_logged.as_ref() != Some(&report.message) {
                         log!("shardman: the switch of a move is tried again: {}", report.message);
                     }
-                    told = Some(report.message);
+                    last_logged = Some(report.message);
                     timeout_ms = timeout_ms.saturating_mul(2).min(longest);
-                    sleep(PAUSE_AFTER_TRY_MS);
+                    wait::pause(CUTOVER_RETRY_INTERVAL);
                 }
                 Err(report) => return Err(report),
             }
         }
     }
 
-    /// The copy becomes a replica: from one moment on, at which nobody writes, the source's stream
-    /// brings what happens to the partition.
+    /// Turns the copy into a replica: while writers are blocked, the partition is added to the source's stream.
     fn begin_replica(&mut self, timeout_ms: u32) -> Result<(), Report> {
         let name: String = answer(&mut self.destination, &MoveWork::NameStream(self.relocation))?;
         self.at_source(&MoveWork::OpenStream { name: name.clone() })?;
@@ -301,7 +296,8 @@ impl<'a> Driver<'a> {
         }
         // The destination may wait for a schema change that waits for the source. No detector knows
         // that the two sessions belong together.
-        self.destination.rows(&format!("SET lock_timeout = {}", LAST_ROUND.as_millis()))?;
+        self.destination
+            .rows(&format!("SET lock_timeout = {}", MOVE_FINAL_CATCH_UP_TIMEOUT.as_millis()))?;
         self.source.rows("BEGIN")?;
         let handed_over = self.hand_over(timeout_ms, name);
         if handed_over.is_err() {
@@ -312,14 +308,14 @@ impl<'a> Driver<'a> {
         let (relocation, decisions) =
             (self.relocation, answer(&mut self.source, &MoveWork::Decisions)?);
         self.at_destination(&MoveWork::Complete { relocation, decisions })?;
-        self.everywhere(MoveCommand::Forget(self.relocation))
+        everywhere(MoveCommand::Forget(self.relocation))
     }
 
-    /// In the source's transaction, which keeps writers off.
+    /// Applies the last changes and starts streaming, in the source's open transaction, which blocks writers.
     fn hand_over(&mut self, timeout_ms: u32, name: String) -> Result<(), Report> {
         let relocation = self.relocation;
         let since: Lsn = answer(&mut self.source, &MoveWork::Hold { relocation, timeout_ms })?;
-        let deadline = Instant::now() + LAST_ROUND;
+        let deadline = Instant::now() + MOVE_FINAL_CATCH_UP_TIMEOUT;
         let last = MoveWork::CatchUp { relocation, is_last: true };
         while !answer::<CaughtUp>(&mut self.destination, &last)?.is_all {
             if Instant::now() > deadline {
@@ -331,17 +327,17 @@ impl<'a> Driver<'a> {
         self.source.rows("COMMIT").map(drop)
     }
 
-    /// Everybody waits from the first lock to the end of this transaction: whatever can be
-    /// done before is done before. Does nothing if a promotion has taken the partition from the source.
-    fn switch(&mut self, timeout_ms: u32) -> Result<(), Report> {
+    /// Runs the cutover, unless a promotion has taken the partition from the source. Users wait from the first lock to
+    /// the end of this transaction, so as much as possible is done before it.
+    fn cut_over(&mut self, timeout_ms: u32) -> Result<(), Report> {
         let relocation = self.relocation;
         let destination = &mut self.destination;
         let mut catch_up = |is_last| -> Result<CaughtUp, Report> {
             answer(destination, &MoveWork::CatchUp { relocation, is_last })
         };
-        let pause = in_transaction(|| {
+        let timer = in_transaction(|| {
             lock_ddl()?;
-            // A promotion may have had the token until now.
+            // A promotion may have held the DDL lock until now.
             if has_left_source(&relocation)? {
                 return Ok(None);
             }
@@ -357,32 +353,32 @@ impl<'a> Driver<'a> {
                     break;
                 }
             }
-            let mut pause = Pause::begin();
-            keep_users_off(relocation, timeout_ms)?;
-            pause.note("locks");
-            let deadline = Instant::now() + LAST_ROUND;
+            let mut timer = CutoverTimer::begin();
+            lock_partition(relocation, timeout_ms)?;
+            timer.end_phase("locks");
+            let deadline = Instant::now() + MOVE_FINAL_CATCH_UP_TIMEOUT;
             while !catch_up(true)?.is_all {
                 if Instant::now() > deadline {
                     return Err(too_late());
                 }
             }
-            pause.note("last changes");
+            timer.end_phase("last changes");
             everywhere(MoveCommand::Switch(relocation))?;
-            pause.note("tables");
-            Ok(Some(pause))
+            timer.end_phase("tables");
+            Ok(Some(timer))
         })?;
-        let Some(pause) = pause else { return Ok(()) };
+        let Some(timer) = timer else { return Ok(()) };
         let Relocation { group, partition, destination, .. } = relocation;
         log!(
             "shardman: partition {partition} of group {group} has moved to node {destination}; {}",
-            pause.end("commit")
+            timer.end("commit")
         );
         Ok(())
     }
 }
 
-/// A failover of this node could overrule a switch that it has committed, though the tables that it has dropped stay dropped.
-/// So the switch becomes an intent in the metadata log, without a change of its own: a failover waits for those.
+/// Makes the cutover an intent in the metadata log, without a change of its own, so that a failover waits for it.
+/// A failover of this node could otherwise overrule a committed cutover, whose dropped tables would stay dropped.
 fn hold_off_failover() -> Result<(), Report> {
     if replica_levels::levels()?.is_empty() {
         return Ok(());
@@ -392,7 +388,7 @@ fn hold_off_failover() -> Result<(), Report> {
     schema_change::send_to_all_while(&nothing, || Ok(()))
 }
 
-/// Where the partition is now. In a transaction.
+/// The node that has the partition now. Needs a transaction.
 fn node_of(relocation: &Relocation) -> Result<NodeId, Report> {
     forget_registry();
     let registry = registry()?;
@@ -407,7 +403,7 @@ fn has_left_source(relocation: &Relocation) -> Result<bool, Report> {
 
 /// Locks a partition on its two nodes until the transaction ends. The destination first: a statement
 /// that was begun there holds its lock on the parent while it waits for the source's leaf.
-pub fn keep_users_off(relocation: Relocation, timeout_ms: u32) -> Result<(), Report> {
+pub fn lock_partition(relocation: Relocation, timeout_ms: u32) -> Result<(), Report> {
     let (me, lock) = (my_identity()?.node_id, MoveCommand::Lock { relocation, timeout_ms });
     [relocation.destination, relocation.source].into_iter().try_for_each(|node| match node == me {
         true => cutover::apply(&lock),
@@ -415,8 +411,8 @@ pub fn keep_users_off(relocation: Relocation, timeout_ms: u32) -> Result<(), Rep
     })
 }
 
-/// The other nodes with the schema; an error that passes if one is down. A switch is not in the metadata log, so a
-/// node that missed it would never learn where the partition is.
+/// The other nodes with the schema; a transient error if one is down. A cutover is not in the metadata log, so a node
+/// that missed it would never learn where the partition is.
 fn all_others() -> Result<Vec<NodeId>, Report> {
     schema_change::need_every_member()?;
     let (me, registry) = (my_identity()?.node_id, registry()?);
@@ -435,16 +431,17 @@ fn open(member: &Member) -> Result<AutonomousConnection, Report> {
     let mut connection = in_transaction(|| {
         AutonomousConnection::open_member_session(member)?.if_recognised(member)
     })?;
-    // Ends what a driver that is gone has begun.
+    // The connection check ends the work of a driver that has died.
     connection
         .rows("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;
     Ok(connection)
 }
 
+/// Runs a command on all nodes in one distributed transaction, under the DDL lock.
 fn everywhere(command: MoveCommand) -> Result<(), Report> {
     in_transaction(|| {
         lock_ddl()?;
-        // The transaction has the right to change the schema, and so a tail.
+        // We hold the DDL lock, so we know the last schema change decided before ours.
         let after = schema_change::current().map(|(_, after)| after);
         let command = match (command, after) {
             (MoveCommand::Register { relocation, .. }, after) => {
@@ -460,20 +457,19 @@ fn everywhere(command: MoveCommand) -> Result<(), Report> {
     })
 }
 
-/// Undoes what was done for a move or a replica, on those of the two nodes that are there. What is left on the
-/// other one it clears away itself when it is back.
+/// Undoes a move or replica build on those of its two nodes that are `active`. The others clean up when they return.
 pub fn abandon(relocation: Relocation, active: &[NodeId]) -> Result<(), Report> {
     for node in [relocation.source, relocation.destination] {
         let member = in_transaction(|| Ok(registry()?.member(node).cloned()))?;
         if let Some(member) = member.filter(|member| active.contains(&member.id)) {
-            have_done(&mut open(&member)?, &MoveWork::CleanUp(relocation))?;
+            run_work(&mut open(&member)?, &MoveWork::CleanUp(relocation))?;
         }
     }
     everywhere(MoveCommand::Forget(relocation))
 }
 
-/// What may be over in a moment.
-fn is_passing(report: &Report) -> bool {
+/// Whether the error is transient, so that the cutover can be retried.
+fn can_retry_cutover(report: &Report) -> bool {
     use PgSqlErrorCode::*;
     matches!(
         report.code,
@@ -503,8 +499,8 @@ fn statement(work: &MoveWork) -> Result<String, Report> {
     Ok(format!("SELECT shardman.move_work({})", quote_literal(to_json(work)?)))
 }
 
-/// Has the node of a session do its part.
-pub fn have_done(session: &mut AutonomousConnection, work: &MoveWork) -> Result<(), Report> {
+/// Runs a step of a move on the node of `session`.
+pub fn run_work(session: &mut AutonomousConnection, work: &MoveWork) -> Result<(), Report> {
     session.rows(&statement(work)?).map(drop)
 }
 

@@ -1,4 +1,4 @@
-//! What is on this node of copies that nobody makes any more: it was down when their job ended.
+//! Cleans up after moves and replica builds that ended while this node was down.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use cluster::{PartitionNumber, TableId};
 use pg::Report;
 use pgrx::prelude::*;
 
-use super::destination::{self, IS_IT, key_of};
+use super::destination::{self, MATCHES_KEY, key_of};
 use super::source;
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
@@ -48,11 +48,11 @@ pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
     Ok(left)
 }
 
-/// What is here belongs to the job that is registered. Without one it may belong to a job whose
-/// registration a change of the tables has taken away.
+/// Whether no running job owns the leftovers of a partition. They belong to the registered job, or without one possibly
+/// to a job whose registration a schema change has deleted.
 fn is_abandoned(place: Place, jobs: &Jobs) -> Result<bool, Report> {
     let registered = Spi::get_one_with_args::<i64>(
-        &format!("SELECT (SELECT job_id FROM shardman.move WHERE {IS_IT})"),
+        &format!("SELECT (SELECT job_id FROM shardman.move WHERE {MATCHES_KEY})"),
         &key_of(place),
     )?;
     if let Some(job) = registered {
@@ -65,12 +65,12 @@ fn is_abandoned(place: Place, jobs: &Jobs) -> Result<bool, Report> {
     }))
 }
 
-/// Clears it away, unless a job has come for the partition. `current` asks a majority for the jobs.
+/// Drops the leftovers of a partition, unless a job now works on it. `current` asks a majority for the jobs.
 pub fn clear(place: Place, current: impl FnOnce() -> Result<Jobs, Report>) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     // A job that is submitted or resumed from here on waits for this lock when it registers.
     Spi::run_with_args(
-        &format!("SELECT FROM shardman.placement WHERE {IS_IT} FOR UPDATE"),
+        &format!("SELECT FROM shardman.placement WHERE {MATCHES_KEY} FOR UPDATE"),
         &key_of(place),
     )?;
     if !is_abandoned(place, &current()?)? {
@@ -78,7 +78,7 @@ pub fn clear(place: Place, current: impl FnOnce() -> Result<Jobs, Report>) -> Re
     }
     source::clean_up(place)?;
     destination::discard(place)?;
-    Spi::run_with_args(&format!("DELETE FROM shardman.move WHERE {IS_IT}"), &key_of(place))?;
+    Spi::run_with_args(&format!("DELETE FROM shardman.move WHERE {MATCHES_KEY}"), &key_of(place))?;
     let (group, partition) = place;
     log!("shardman: cleared away what a job has left of partition {partition} of group {group}");
     Ok(())

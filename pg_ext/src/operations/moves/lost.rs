@@ -1,6 +1,5 @@
-//! Partitions that were lost with a node: it was removed from the cluster while
-//! it held them. They stay in the shard map, so that whoever needs their rows is
-//! told, until they are made anew, empty.
+//! Partitions that were lost because their node was removed from the cluster. They stay in the shard map, so that
+//! statements which need their rows fail, until they are recreated empty.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +11,7 @@ use pg::relation::printed_name;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
-use super::cutover::take_over;
+use super::cutover::make_local;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, move_partition, registry};
 use crate::ddl::enforce_from_now_on;
@@ -59,7 +58,7 @@ fn recreate_all(rel: pg_sys::Oid) -> Result<i32, Report> {
     Ok(count)
 }
 
-/// Values of lost rows are free again, and those of the others are taken, whichever partitions of the keys are lost.
+/// Rebuilds a table's unique keys from the remaining rows, after recreating the lost partitions of the keys' tables.
 fn rebuild_keys(rel: pg_sys::Oid) -> Result<(), Report> {
     for kept_in in unique::tables_of_keys(rel)? {
         recreate(group_of(kept_in)?)?;
@@ -85,7 +84,7 @@ fn recreate(group: TableId) -> Result<i32, Report> {
     Ok(i32::try_from(lost.len()).unwrap_or(i32::MAX))
 }
 
-/// Each with the node that holds the fewest partitions of the group.
+/// The lost partitions of a group, each assigned to the node that holds the fewest partitions of the group.
 fn lost_partitions(group: TableId) -> Result<Vec<Relocation>, Report> {
     let registry = registry()?;
     let active = registry.members().iter().filter(|member| member.is_active);
@@ -115,7 +114,7 @@ fn lost_partitions(group: TableId) -> Result<Vec<Relocation>, Report> {
     Ok(lost)
 }
 
-/// This node's part in one of them.
+/// This node's part in recreating one lost partition.
 pub fn recreate_partition(relocation: &Relocation) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -123,7 +122,7 @@ pub fn recreate_partition(relocation: &Relocation) -> Result<(), Report> {
         let leaves = leaves(relocation)?;
         for leaf in &leaves {
             make_like_parent(leaf, MOVING_SCHEMA, "")?;
-            take_over(leaf, MOVING_SCHEMA)?;
+            make_local(leaf, MOVING_SCHEMA)?;
         }
         let partition = relocation.partition.0;
         leaves.iter().try_for_each(|leaf| enforce_from_now_on(leaf.parent, partition))?;

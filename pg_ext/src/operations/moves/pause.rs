@@ -1,31 +1,31 @@
-//! How long the switch of a move keeps others waiting, and with what.
+//! Measures how long each phase of a move's cutover blocks other sessions.
 
 use std::time::Instant;
 
-/// A watch that runs from the first lock on.
-pub struct Pause {
+/// A stopwatch that runs from the cutover's first lock.
+pub struct CutoverTimer {
     began: Instant,
     last: Instant,
     parts: Vec<String>,
 }
 
-impl Pause {
-    /// Starts it.
+impl CutoverTimer {
+    /// Starts the stopwatch.
     pub fn begin() -> Self {
         let now = Instant::now();
-        Pause { began: now, last: now, parts: Vec::new() }
+        CutoverTimer { began: now, last: now, parts: Vec::new() }
     }
 
-    /// Notes what the time since the last note was spent on.
-    pub fn note(&mut self, what: &str) {
+    /// Records the end of the phase `what`.
+    pub fn end_phase(&mut self, what: &str) {
         let now = Instant::now();
         self.parts.push(format!("{what} {} ms", (now - self.last).as_millis()));
         self.last = now;
     }
 
-    /// The whole of it, for the server's log; `what` came last.
+    /// Ends the last phase, `what`, and returns a summary for the server log.
     pub fn end(mut self, what: &str) -> String {
-        self.note(what);
+        self.end_phase(what);
         let whole = (self.last - self.began).as_millis();
         format!("its tables were locked for {whole} ms: {}", self.parts.join(", "))
     }

@@ -17,8 +17,8 @@ use crate::rpc::peers::active;
 use crate::schema_change::dependencies::note_everywhere;
 use crate::schema_change::lock_ddl;
 
-/// As the metadata log shows it.
-const WHAT: &str = "pinned partitions";
+/// The label of a change of pins in the metadata log.
+const LOG_LABEL: &str = "pinned partitions";
 
 /// Functions of (regclass, "any", …): no Rust type stands for a value of any type.
 macro_rules! sql_function {
@@ -33,7 +33,7 @@ macro_rules! sql_function {
         #[allow(missing_docs)]
         #[unsafe(no_mangle)]
         pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-            // SAFETY: PostgreSQL calls it as such; no destructor is live here.
+            // SAFETY: PostgreSQL passes a valid `call` for the declared signature; this frame has no destructors.
             unsafe { pg::callback(|| Ok($body(call)?)) }
         }
     };
@@ -57,7 +57,7 @@ unsafe fn pin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
     Ok(pg_sys::Datum::from(submit_campaign(kind)?))
 }
 
-/// Other partitions need a node, too.
+/// Refuses a pin that would leave no node for the partitions that are not pinned.
 fn check(pin: &Pin) -> Result<(), Report> {
     let is_other = |other: &Pin| (other.group, other.partition) != (pin.group, pin.partition);
     let pins: Vec<_> = pins()?.into_iter().filter(is_other).chain([*pin]).collect();
@@ -77,15 +77,15 @@ fn check(pin: &Pin) -> Result<(), Report> {
     .hint("Add a node with shardman.add_node(), or leave out alone."))
 }
 
-/// Has all nodes know that a partition is pinned.
-pub fn note_pin(pin: &Pin) -> Result<(), Report> {
+/// Records a pin on all nodes.
+pub fn record_pin(pin: &Pin) -> Result<(), Report> {
     lock_ddl()?;
     check_existence(pin)?;
     check(pin)?;
-    note_everywhere(WHAT, vec![statement(pin)])
+    note_everywhere(LOG_LABEL, vec![statement(pin)])
 }
 
-/// What was there when the job was submitted may be gone when it runs.
+/// Fails if the pin's node or partition has gone since the job was submitted.
 fn check_existence(pin: &Pin) -> Result<(), Report> {
     let registry = registry()?;
     active(&registry, pin.node.0 as i32)?;
@@ -100,20 +100,20 @@ fn check_existence(pin: &Pin) -> Result<(), Report> {
     .detail("Its table was dropped or redistributed."))
 }
 
-/// Gives a partition the pin that it had before this one, unless it has got another since. That one
-/// may be impossible by now: then the partition is let go.
-pub fn take_pin_back(pin: &Pin, before: Option<&Pin>) -> Result<(), Report> {
+/// Restores a partition's previous pin, unless `pin` has been replaced since. If the previous one is no longer
+/// possible, the partition is unpinned.
+pub fn restore_pin(pin: &Pin, before: Option<&Pin>) -> Result<(), Report> {
     lock_ddl()?;
     if !pins()?.contains(pin) {
         return Ok(());
     }
     match before.filter(|before| check_existence(before).and_then(|()| check(before)).is_ok()) {
-        Some(before) => note_everywhere(WHAT, vec![statement(before)]),
+        Some(before) => note_everywhere(LOG_LABEL, vec![statement(before)]),
         None => forget(pin.group, pin.partition),
     }
 }
 
-/// Has them know that it is not, if it is.
+/// Removes a partition's pin, if it has one, on all nodes.
 fn forget(group: TableId, partition: PartitionNumber) -> Result<(), Report> {
     lock_ddl()?;
     if !pins()?.iter().any(|pin| (pin.group, pin.partition) == (group, partition)) {
@@ -123,22 +123,22 @@ fn forget(group: TableId, partition: PartitionNumber) -> Result<(), Report> {
     let statement = format!(
         "DELETE FROM shardman.pinned_partition WHERE (group_id, pnum) = ({group}, {partition})"
     );
-    note_everywhere(WHAT, vec![statement])
+    note_everywhere(LOG_LABEL, vec![statement])
 }
 
-/// Lets go what is pinned to a node that is no more.
+/// Removes the pins to a node that has left the cluster.
 pub fn forget_pins_to(node: NodeId) -> Result<(), Report> {
     if !pins()?.iter().any(|pin| pin.node == node) {
         return Ok(());
     }
     lock_ddl()?;
     let statement = format!("DELETE FROM shardman.pinned_partition WHERE node_id = {node}");
-    note_everywhere(WHAT, vec![statement])
+    note_everywhere(LOG_LABEL, vec![statement])
 }
 
 /// `shardman.unpin(relation regclass, key "any")`, which is strict.
 unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
-    // SAFETY: the caller's.
+    // SAFETY: the function is strict, and its first two arguments are a table and a key.
     let (group, partition) = unsafe { named(call)? };
     if !pins()?.iter().any(|pin| (pin.group, pin.partition) == (group, partition)) {
         return Err(Report::new(
@@ -153,7 +153,7 @@ unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report>
 
 /// The partition that the first two arguments name, a table and a key.
 unsafe fn named(call: pg_sys::FunctionCallInfo) -> Result<(TableId, PartitionNumber), Report> {
-    // SAFETY: the caller's.
+    // SAFETY: the first argument of `call` is a `regclass` that is not null.
     let rel = unsafe { pg_sys::Oid::from((*call).args.as_slice(1)[0].value.value() as u32) };
     let Some(table) = registry()?.table_of(rel).cloned() else {
         return Err(Report::new(
@@ -162,7 +162,7 @@ unsafe fn named(call: pg_sys::FunctionCallInfo) -> Result<(TableId, PartitionNum
         )
         .hint("Look at shardman.sharded_tables."));
     };
-    // SAFETY: the caller's.
+    // SAFETY: the second argument of `call` is a key that is not null.
     let partition = unsafe { partition_of_key(&table, call, 1)? };
     Ok((table.group_id, partition))
 }
@@ -175,7 +175,7 @@ fn statement(pin: &Pin) -> String {
     )
 }
 
-/// What a node that joins is told once it has the tables.
+/// The statements that create the pins on a joining node, once it has the tables.
 pub fn pins_for_newcomer() -> Result<Vec<String>, Report> {
     Ok(pins()?.iter().map(statement).collect())
 }

@@ -1,4 +1,4 @@
-//! What a rebalancing is to bring about, and the moves that it takes.
+//! Plans the moves that reach the goal of a rebalancing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 use cluster::jobs::RebalanceGoal;
 use cluster::rebalance::{Balance, Group, PlannedMove, owed_to_pins, plan_around};
 use cluster::{NodeId, PartitionNumber, TableId};
-use pg::Report;
 use pg::json::read_answer;
+use pg::{Report, wait};
 use pgrx::prelude::*;
 use serde::Deserialize;
 
 use super::pins::check_nothing_is_pinned;
 use crate::catalog::{self, Registry, queries, registry};
 use crate::ddl::common::placement::pins;
-use crate::transfer::sleep;
 use crate::txn::deadlock::Observers;
 
-/// Moves that are ending are heard of by all nodes within this.
-const AGREED_WITHIN: Duration = Duration::from_secs(10);
-const PAUSE_MS: i64 = 50;
+/// How long the planning of a rebalancing waits for all nodes to have the same shard map.
+const SHARD_MAP_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of the checks whether all nodes have the same shard map.
+const SHARD_MAP_AGREEMENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a node knows.
+/// A node's answer to `shardman.local_part_sizes()`.
 #[derive(Deserialize)]
 struct LocalParts {
     /// A digest of its shard map.
@@ -31,11 +31,8 @@ struct LocalParts {
     sizes: Vec<(u64, u16, Option<u64>)>,
 }
 
-/// As the job has it. The default is that pinned partitions are in their places.
-pub type Wanted = RebalanceGoal;
-
-/// The moves, from where partitions are now. In a transaction.
-pub fn plan_moves(wanted: &Wanted) -> Result<Vec<PlannedMove>, Report> {
+/// Plans moves from the current placement. The default goal only satisfies the pins. Needs a transaction.
+pub fn plan_moves(wanted: &RebalanceGoal) -> Result<Vec<PlannedMove>, Report> {
     let sizes = sizes()?;
     catalog::forget_registry();
     let stay = nodes_that_stay(wanted)?;
@@ -54,19 +51,19 @@ pub fn plan_moves(wanted: &Wanted) -> Result<Vec<PlannedMove>, Report> {
     let balance = if wanted.by_size { Balance::Size } else { Balance::Count };
     let pins = pins()?;
     let moves = plan_around(&pins, &groups, &stay, balance);
-    Ok(if *wanted == Wanted::default() {
+    Ok(if *wanted == RebalanceGoal::default() {
         owed_to_pins(&pins, moves)
     } else if wanted.evens_out {
         moves
     } else {
-        // Only what has to leave, to where there is least.
+        // Move only the partitions that have to leave their nodes.
         moves.into_iter().filter(|one| wanted.without.contains(&one.source)).collect()
     })
 }
 
 /// The nodes that are to hold the partitions; an error if what is wanted is impossible. Unlike a plan,
 /// this assigns no transaction id.
-pub fn nodes_that_stay(wanted: &Wanted) -> Result<Vec<NodeId>, Report> {
+pub fn nodes_that_stay(wanted: &RebalanceGoal) -> Result<Vec<NodeId>, Report> {
     wanted.without.iter().try_for_each(|node| check_nothing_is_pinned(*node))?;
     let stay: Vec<NodeId> = registry()?
         .members()
@@ -83,8 +80,8 @@ pub fn nodes_that_stay(wanted: &Wanted) -> Result<Vec<NodeId>, Report> {
     Ok(stay)
 }
 
-/// The groups that it is about, by their ids.
-fn groups(wanted: &Wanted, registry: &Registry) -> Vec<TableId> {
+/// The ids of the colocation groups that the goal covers.
+fn groups(wanted: &RebalanceGoal, registry: &Registry) -> Vec<TableId> {
     let mut groups: Vec<_> = match wanted.group {
         Some(group) => vec![group],
         None => registry.tables().iter().map(|table| table.group_id).collect(),
@@ -94,12 +91,11 @@ fn groups(wanted: &Wanted, registry: &Registry) -> Vec<TableId> {
     groups
 }
 
-/// Bytes of each partition of each group, with indexes, as their nodes say; when all
-/// nodes have the same shard map. One that has not heard of the last move yet would have
-/// a partition planned from where it was, or left out.
+/// The size in bytes of each partition of each group, with indexes, once all nodes have the same shard map. A node that
+/// has not applied the last move would have a partition planned from its former place, or left out.
 fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
     let mut nodes = Observers::default();
-    let deadline = Instant::now() + AGREED_WITHIN;
+    let deadline = Instant::now() + SHARD_MAP_AGREEMENT_TIMEOUT;
     loop {
         let all = nodes.ask_all("SELECT shardman.local_part_sizes()::pg_catalog.text")?;
         if let Some(last_error) = all.errors.first() {
@@ -109,7 +105,7 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
             )
             .detail(last_error.clone()));
         }
-        // One that is joining has no partitions, and no whole shard map yet.
+        // A joining node has no partitions, and its shard map is incomplete.
         let registry = registry()?;
         let is_active = |node: NodeId| registry.member(node).is_some_and(|member| member.is_active);
         let answers = all.answers.iter().filter(|(node, _)| is_active(*node));
@@ -133,11 +129,11 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
             .detail("A partition has moved, and not every node has heard of it.")
             .hint("Try again in a moment."));
         }
-        sleep(PAUSE_MS);
+        wait::pause(SHARD_MAP_AGREEMENT_POLL_INTERVAL);
     }
 }
 
-/// The sharded table that a user names.
+/// The colocation group of the sharded table that a user names.
 pub fn named_group(relation: &str) -> Result<TableId, Report> {
     let sql = "SELECT $1::pg_catalog.regclass::pg_catalog.oid";
     let rel = queries::select_one::<pg_sys::Oid>(sql, &[relation.into()])?;

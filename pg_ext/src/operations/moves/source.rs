@@ -8,21 +8,21 @@ use cluster::rebalance::{
 };
 use cluster::sharding::LEAF_SCHEMA;
 use pg::guc::with_settings;
-use pg::{OrRaise, Report, compat};
+use pg::{OrRaise, Report, compat, rows};
 use pgrx::prelude::*;
 
 use super::leftovers::Place;
 use crate::catalog::{ActingAs, queries};
 use crate::ddl::common::in_use::group_is_gone;
-use crate::ha::replicas::holders_of;
+use crate::ha::replicas::replica_nodes_of;
 use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
 use crate::settings;
 use crate::transfer::{
-    create_slot, drop_slot, has_generated, identify, lock_leftovers, tell_rows_apart,
-    wait_for_running_transactions,
+    create_slot, drop_slot, ensure_replica_identity, has_generated, lock_leftovers,
+    set_replica_identity, wait_for_running_transactions,
 };
 
-/// What there is.
+/// Reports how far the move has come on the source.
 pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let name = relocation.name();
@@ -49,16 +49,15 @@ fn has_slot(name: &str) -> Result<bool, Report> {
     Ok(found.is_some())
 }
 
-/// Publishes the leaves' changes. A leaf without a primary key tells its rows
-/// apart by all columns for the time.
+/// Publishes the leaves' changes. A leaf without a primary key gets REPLICA IDENTITY FULL during the move.
 pub fn publish(relocation: &Relocation) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    bound_locks()?;
+    limit_lock_waits()?;
     let leaves = leaves(relocation)?;
     if leaves.is_empty() {
         return Err(group_is_gone(relocation.group));
     }
-    leaves.iter().try_for_each(tell_rows_apart)?;
+    leaves.iter().try_for_each(ensure_replica_identity)?;
     let names: Vec<_> = leaves.iter().map(|leaf| leaf.within(LEAF_SCHEMA)).collect();
     let mut options = "";
     for leaf in &leaves {
@@ -72,8 +71,8 @@ pub fn publish(relocation: &Relocation) -> Result<(), Report> {
     Ok(Spi::run(&format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = true)"))?)
 }
 
-/// Whoever wants a leaf waits behind this transaction while it waits for a lock.
-pub fn bound_locks() -> Result<(), Report> {
+/// Applies `shardman.move_lock_timeout` to this transaction, since users of a leaf queue behind its lock requests.
+pub fn limit_lock_waits() -> Result<(), Report> {
     let milliseconds = settings::move_lock_timeout();
     Ok(Spi::run(&format!("SET LOCAL lock_timeout = '{milliseconds}ms'"))?)
 }
@@ -92,7 +91,7 @@ pub fn make_slot(relocation: &Relocation) -> Result<(), Report> {
     wait_for_running_transactions()
 }
 
-/// What is to be moved.
+/// Describes the sizes and indexes of the leaves that are to be moved.
 pub fn describe(relocation: &Relocation) -> Result<SourceDescription, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let leaves = leaves(relocation)?.into_iter().map(describe_leaf);
@@ -110,8 +109,7 @@ fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
          WHERE t.isleaf",
         &[leaf.oid.into()],
     )?;
-    let indexes = Spi::connect(|client| -> Result<Vec<Index>, Report> {
-        let rows = client.select(
+    let indexes = rows::select::<(String, Option<String>, bool, Option<String>, Option<String>)>(
             // The definition of a primary key or unique constraint lacks the index's storage parameters.
             "SELECT c.relname::pg_catalog.text,
                     CASE WHEN c.reloptions IS NULL OR k.contype OPERATOR(pg_catalog.=) 'x' THEN pg_catalog.pg_get_constraintdef(k.oid)
@@ -129,25 +127,24 @@ fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
                        AND k.contype OPERATOR(pg_catalog.=) ANY ('{p,u,x}')
              WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisvalid
              ORDER BY k.oid NULLS LAST, c.relname",
-            None,
-            &[leaf.oid.into()],
-        )?;
-        rows.map(|row| {
-            Ok(Index {
-                name: row.get(1)?.unwrap_or_default(),
-                constraint: row.get(2)?,
-                is_unique: row.get(3)?.unwrap_or_default(),
-                definition: row.get(4)?.unwrap_or_default(),
-                tablespace: row.get(5)?,
-            })
-        })
-        .collect()
-    })?;
+        &[leaf.oid.into()],
+    )?;
+    let indexes =
+        indexes.into_iter().map(|(name, constraint, is_unique, definition, tablespace)| {
+            // An index that is dropped concurrently has no definition.
+            Index {
+                name,
+                constraint,
+                is_unique,
+                definition: definition.unwrap_or_default(),
+                tablespace,
+            }
+        });
     Ok(LeafDescription {
         name: leaf.name,
         bytes: bytes.unwrap_or_default(),
         rows,
-        indexes,
+        indexes: indexes.collect(),
         options: leaf.options,
     })
 }
@@ -160,7 +157,7 @@ fn flush() -> Result<Lsn, Report> {
         "SELECT pg_catalog.pg_logical_emit_message(false, 'shardman', '')::pg_catalog.text",
     )?;
     let lsn: Lsn = lsn.unwrap_or_default().parse().map_err(|()| unexpected_position())?;
-    // SAFETY: the end of a record that was just inserted.
+    // SAFETY: `lsn` is the end of a record that was just inserted.
     unsafe { pg_sys::XLogFlush(lsn.0) };
     Ok(lsn)
 }
@@ -205,10 +202,11 @@ pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
              WHERE oid OPERATOR(pg_catalog.=) $1",
             &[leaf.oid.into()],
         )?;
-        // Replicas tell rows apart in the same way.
-        let is_free = find(LEAF_SCHEMA, &leaf.name).is_some() && holders_of(&leaf.name)?.is_empty();
+        // The streams of replicas need the same replica identity.
+        let is_free =
+            find(LEAF_SCHEMA, &leaf.name).is_some() && replica_nodes_of(&leaf.name)?.is_empty();
         if is_full == Some(true) && is_free {
-            identify(leaf.oid, "DEFAULT")?;
+            set_replica_identity(leaf.oid, "DEFAULT")?;
         }
     }
     Ok(())

@@ -16,8 +16,8 @@ thread_local! {
     static IS_MOVER: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this session, of another node's mover, reaches for the source of a
-/// move: it takes part in no transaction of the other node.
+/// Whether this session works for a move's driver. It may connect to the source, since it takes part in no transaction
+/// of the driver's node.
 pub fn is_mover() -> bool {
     IS_MOVER.get()
 }
@@ -55,13 +55,13 @@ fn run(work: &str) -> Result<String, Report> {
         MoveWork::OldTransactions => to_json(&blockers::old_transactions()?),
         MoveWork::Discard(relocation) => nothing(destination::discard(relocation.place())),
         MoveWork::CleanUp(relocation) => {
-            source::bound_locks()?;
+            source::limit_lock_waits()?;
             source::clean_up(relocation.place())?;
             nothing(destination::discard(relocation.place()))
         }
         MoveWork::NameStream(_) => to_json(&replicas::own_stream()?),
         MoveWork::OpenStream { name } => nothing(replicas::publish(&name)),
-        MoveWork::KeepChanges { name } => nothing(replicas::keep_changes(&name)),
+        MoveWork::KeepChanges { name } => nothing(replicas::create_stream_slot(&name)),
         MoveWork::Hold { relocation, timeout_ms } => {
             to_json(&replicas::hold(&relocation, timeout_ms)?)
         }
@@ -71,8 +71,10 @@ fn run(work: &str) -> Result<String, Report> {
         MoveWork::Complete { relocation, decisions } => {
             nothing(replicas::complete(&relocation, &decisions))
         }
-        MoveWork::WaitForHolders { holders } => nothing(replicas::wait_for_holders(&holders)),
-        MoveWork::Note { relocation, phase } => nothing(destination::note(&relocation, &phase)),
+        MoveWork::WaitForHolders { holders } => nothing(replicas::wait_for_replica_nodes(&holders)),
+        MoveWork::Note { relocation, phase } => {
+            nothing(destination::record_phase(&relocation, &phase))
+        }
     }
 }
 

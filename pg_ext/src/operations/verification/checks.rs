@@ -21,7 +21,7 @@ pub struct Finding {
     pub check: &'static str,
     /// The table.
     pub rel: Oid,
-    /// The node, if it is on one.
+    /// The node with the difference, if it is on a single one.
     pub node: Option<NodeId>,
     /// What is wrong.
     pub difference: String,
@@ -56,9 +56,9 @@ pub fn run(nodes: &Nodes, rel: Oid, progress: &dyn Fn(&str)) -> Result<Vec<Findi
     let Some(table) = Table::lock(nodes, rel)? else { return Ok(Vec::new()) };
     let is_sharded = registry()?.table_of(rel).is_some();
     let mut findings = Vec::new();
-    for (check, look) in if is_sharded { OF_SHARDED_TABLES } else { OF_REPLICATED_TABLES } {
+    for (check, run_check) in if is_sharded { OF_SHARDED_TABLES } else { OF_REPLICATED_TABLES } {
         progress(check);
-        let found = look(&table)?;
+        let found = run_check(&table)?;
         let mut all = found.iter().flat_map(|Found { node, differences, repair }| {
             differences.iter().map(|difference| {
                 let (difference, repair) = (difference.clone(), repair.clone());
@@ -81,7 +81,7 @@ struct Table<'a> {
     nodes: &'a Nodes,
     rel: Oid,
     id: TableId,
-    /// As SQL, with the schema.
+    /// The table's name, qualified and quoted.
     name: String,
 }
 
@@ -89,7 +89,7 @@ struct Table<'a> {
 struct UniqueKey<'a> {
     name: String,
     hidden: Table<'a>,
-    /// Of the rows of the key's table.
+    /// The key's values in the rows of the table that has the key.
     projection: Projection,
 }
 
@@ -171,7 +171,7 @@ fn enforced_keys(table: &Table<'_>) -> Result<Vec<Found>, Report> {
     Ok(found)
 }
 
-/// The other checks read only the partitions that nodes have, and would find such a table in order.
+/// Reports lost partitions. The other checks read only existing ones, and would find such a table in order.
 fn lost_partitions(table: &Table<'_>) -> Result<Vec<Found>, Report> {
     table.with_hidden_tables(|table| {
         let registry = registry()?;

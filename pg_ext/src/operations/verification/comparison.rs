@@ -10,9 +10,9 @@ use super::nodes::{Nodes, Role, field};
 
 /// One of the two sets of rows.
 pub struct Side {
-    /// For a person, as in "the copy on node 1".
+    /// The name of the side in messages, such as "the copy on node 1".
     pub name: String,
-    /// Whose rights it is read with.
+    /// The role as which the rows are read.
     pub role: Role,
     /// What is compared of each row.
     pub projection: Projection,

@@ -63,7 +63,7 @@ fn findings(rel: Option<Oid>, effort: Option<f64>) -> Result<Vec<Finding>, Repor
     Ok(findings)
 }
 
-/// Rows that differ are read again, which shows something new only with a new snapshot.
+/// Requires READ COMMITTED: rows that differ are read again, which needs a new snapshot.
 fn check_isolation() -> Result<(), Report> {
     if transaction::isolation() < pg_sys::XACT_REPEATABLE_READ {
         return Ok(());

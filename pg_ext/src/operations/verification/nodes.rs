@@ -9,7 +9,7 @@ use fdw::session;
 use pg::guc::set_setting;
 use pg::json::to_json;
 use pg::relation::owner_of;
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, locks, wait};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -21,11 +21,10 @@ use crate::ha::replicas;
 use crate::node::identity::my_identity;
 use crate::schema_change::table_locks::tentatively;
 use crate::tables::replicated;
-use crate::transfer::sleep;
 use crate::txn::in_doubt;
 
-/// How long a replica may take to apply what it has received.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long verification waits for a replica to apply the changes that it has received.
+const VERIFICATION_APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What queries need besides the fixed environment.
 const SETTINGS: [environment::Setting; 3] = [
@@ -38,12 +37,12 @@ const SETTINGS: [environment::Setting; 3] = [
 /// The values of a row as text.
 pub type Row = Vec<Option<String>>;
 
-/// Whose rights a query has.
+/// The role as which a query runs.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub enum Role {
-    /// The superuser's, for queries that call no function of a user.
+    /// The calling superuser, for queries that call no function of a user.
     Caller,
-    /// Those of a table's owner, whose index and partition expressions the query may evaluate.
+    /// A table's owner, whose index and partition expressions the query may evaluate.
     OwnerOf(TableId),
 }
 
@@ -70,7 +69,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// All of them; an error if one cannot take part, since the result would not be whole.
+    /// All nodes that hold tables. Fails if one is not active, since the result would be incomplete.
     pub fn all(effort: f64) -> Result<Nodes, Report> {
         let (this_node, registry) = (my_identity()?.node_id, registry()?);
         let members: Vec<_> = registry.members().iter().filter(|it| !it.is_witness).collect();
@@ -84,7 +83,7 @@ impl Nodes {
         Ok(Nodes { ids: members.iter().map(|member| member.id).collect(), this_node, effort })
     }
 
-    /// Their ids.
+    /// The ids of the nodes.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.ids.iter().copied()
     }
@@ -104,17 +103,16 @@ impl Nodes {
         let rows = query()?;
         let end = start + start.elapsed().div_f64(self.effort);
         while let left @ 1.. = end.saturating_duration_since(Instant::now()).as_millis() {
-            sleep(left as i64);
+            wait::pause(Duration::from_millis(left as u64));
         }
         Ok(rows)
     }
 
-    /// The same on this node, of a query that reads all nodes at one instant. Its statement has one
-    /// attempt at that snapshot, since the transaction has begun on other nodes; a commit that takes
-    /// long would end the whole verification.
+    /// Runs a query that reads all nodes at one instant, and retries it. Each statement has only one attempt at that
+    /// snapshot, since the transaction has begun on other nodes; a slow commit would otherwise end the verification.
     pub fn query_cluster(&self, role: Role, statement: &str) -> Result<Vec<Row>, Report> {
         let mut attempts = SnapshotAttempts::default();
-        // The first is made without a pause.
+        // The first attempt is made without a pause.
         attempts.next_attempt();
         loop {
             let done = tentatively(|| self.paced(|| query_here(role, statement, true)));
@@ -122,7 +120,7 @@ impl Nodes {
                 (Err(report), Some(next))
                     if report.code == PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE =>
                 {
-                    sleep(next.pause.as_millis() as i64);
+                    wait::pause(next.pause);
                 }
                 (done, _) => return done,
             }
@@ -161,8 +159,7 @@ fn unreadable(reason: impl ToString) -> Report {
     .detail(reason.to_string())
 }
 
-/// Verification reads every row, whatever the rights and policies, and runs as tables' owners.
-#[allow(unsafe_code)]
+/// Requires a superuser: verification reads every row, regardless of privileges and policies, as the tables' owners.
 pub fn check_caller() -> Result<(), Report> {
     if pg::session::is_superuser() {
         return Ok(());
@@ -183,12 +180,13 @@ fn answer(request: &Request) -> Result<Vec<Row>, Report> {
         Request::Query(role, statement) => return query_here(*role, statement, false),
         Request::Settle(table) => settle_here(rel_of(*table)?)?,
         Request::AwaitReceivedBy(node) => {
-            if !replicas::late_holders(&[*node])?.is_empty() {
+            if !replicas::lagging_replica_nodes(&[*node])?.is_empty() {
                 return Err(replica_is_behind(*node));
             }
         }
         Request::AwaitAppliedFrom(source) => {
-            if !replicas::wait_until_applied(*source, Instant::now() + APPLY_TIMEOUT)? {
+            if !replicas::wait_until_applied(*source, Instant::now() + VERIFICATION_APPLY_TIMEOUT)?
+            {
                 return Err(replica_is_behind(my_identity()?.node_id));
             }
         }
@@ -209,10 +207,8 @@ fn replica_is_behind(node: NodeId) -> Report {
 }
 
 /// Takes the lock of a reader, which a move or a change of the table has to wait for.
-#[allow(unsafe_code)]
 pub fn lock(rel: Oid) {
-    // SAFETY: any OID can be locked; the guarded call answers to cancel.
-    unsafe { pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32) };
+    locks::lock_relation(rel, pg_sys::AccessShareLock);
 }
 
 fn settle_here(rel: Oid) -> Result<(), Report> {

@@ -1,11 +1,8 @@
 //! `shardman.check_replicated()` and `shardman.repair_replicated()`.
 
-use pg::transaction;
-use std::hash::Hasher;
-
 use cluster::NodeId;
 use cluster::replication::Change;
-use pg::{OrRaise, Report};
+use pg::{OrRaise, Report, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::ReplicatedTable;
@@ -75,7 +72,7 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
     if overlap::is_being_written(replicated::root_of(rel).unwrap_or(rel)) {
         return Err(overlap::in_use(rel));
     }
-    // SAFETY: a guarded call.
+    // SAFETY: the argument is a static C string.
     unsafe { pg_sys::PreventCommandIfReadOnly(c"repair_replicated()".as_ptr()) };
     let table = replicated(rel)?;
     hold(table)?;
@@ -100,7 +97,7 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
             bytes.push(Change::Absent.code());
             bytes.extend(bytes_of(image));
         }
-        // Unique values may have changed hands between them.
+        // Unique values may have moved between these rows.
         for image in here.keys().filter(|image| is_due(image)) {
             bytes.push(Change::Replaced.code());
             bytes.extend(bytes_of(image));
@@ -130,7 +127,6 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
 }
 
 /// Keeps writers off until the transaction ends. A read-only transaction cannot do so for a table with a log.
-#[allow(unsafe_code)]
 fn hold(table: ReplicatedTable) -> Result<(), Report> {
     if let Some(log) = table.log.filter(|_| !transaction::is_read_only()) {
         row_log::hold_still(table, log)?;

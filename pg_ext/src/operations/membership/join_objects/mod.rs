@@ -21,22 +21,20 @@ use crate::schema_change::dependencies::{
 };
 
 /// What a server has besides managed tables, as one JSON array: catalogue, OID, and a name that
-/// means the same on every server. Needs no rights.
+/// means the same on every server. Needs no privileges.
 const LIST_OF_OBJECTS: &str = include_str!("common.sql");
 
-/// In the same form, how rights on what every server has by itself have been changed. A statement
-/// takes the place of the name.
+/// Lists the changed privileges on built-in objects like [`LIST_OF_OBJECTS`], with a statement in place of the name.
 const CHANGED_RIGHTS: &str = include_str!("changed_rights.sql");
 
-/// The catalogues of what acts by itself on statements to come, in order: pg_default_acl and
-/// pg_event_trigger.
+/// The catalogues of objects that affect later statements, in order of creation: pg_default_acl and pg_event_trigger.
 const ACTING: [u32; 2] = [DEFAULT_PRIVILEGES, 3466];
 
 type Listed = (u32, u32, String);
 
-/// In two parts.
+/// The objects that a joining node gets before and after the managed tables.
 pub struct ForNewcomer {
-    /// What managed tables need: roles, schemas with their rights, types, ….
+    /// What managed tables need: roles, schemas with their privileges, types, ….
     pub before_tables: Vec<NeededObject>,
     /// What else all members have.
     pub after_tables: Vec<NeededObject>,
@@ -89,7 +87,7 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     let concerned: Vec<_> =
         managed.iter().chain(&needed).chain(&schemas).chain(&common).copied().collect();
     let mut before_tables = roles_for(&concerned)?;
-    // The owner of a schema and the rights on it count also where it is there already, as "public" is.
+    // The owner of a schema and the privileges on it count also where it is there already, as "public" is.
     for (_, _, schema, owner, rights) in read_described(&Vec::from_iter(schemas))? {
         let owner =
             owner.map(|it| format!("ALTER {} OWNER TO {}", schema.name, quote_identifier(&it)));
@@ -111,7 +109,7 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
         common.iter().filter(|it| !missing.contains(it) && !needed.contains(it)).copied().collect();
     let foreign_keys = needs.iter().filter(|need| need.4 == FOREIGN_KEY);
     made.extend(foreign_keys.map(|need| (need.2, need.3)).filter(|it| !missing.contains(it)));
-    // Rights that new tables get by themselves, and triggers, come when all is there.
+    // Default privileges and event triggers are created after all other objects.
     let (acting, made): (BTreeSet<_>, _) = made.into_iter().partition(|it| ACTING.contains(&it.0));
     let mut after_tables = describe(&made, &needs)?;
     after_tables.push(always("rights of owners", taken_back));
@@ -120,9 +118,9 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
         let acting = acting.iter().copied().filter(|it| it.0 == catalog).collect();
         after_tables.extend(describe(&acting, &needs)?);
     }
-    // Last, since the owners of what is made before may lose rights that they need for it.
+    // Last, since the owners of what is made before may lose privileges that they need for it.
     after_tables.push(changed_rights(rights)?);
-    // Of a single member they may be its own.
+    // With a single member, the objects may be that server's own.
     let left_out = own.into_iter().filter(|(catalog, id, _)| {
         let object = (*catalog, *id);
         !lists.is_empty() && common.contains(&object) && missing.contains(&object)
@@ -179,14 +177,14 @@ fn common<'a>(own: &'a [Listed], lists: &[String]) -> Result<Vec<&'a Listed>, Re
     Ok(own.iter().filter(|object| names.contains(&object.2)).collect())
 }
 
-/// The schema of a relation, type or function: the role that owns and creates it needs rights there.
+/// The schema of a relation, type or function: the role that owns and creates it needs privileges there.
 #[allow(unsafe_code)]
 fn schema_of((catalog, id): ObjectAddress) -> Option<ObjectAddress> {
     let object =
         pg_sys::ObjectAddress { classId: catalog.into(), objectId: id.into(), objectSubId: 0 };
     let catalogs =
         [pg_sys::RelationRelationId, pg_sys::TypeRelationId, pg_sys::ProcedureRelationId];
-    // SAFETY: a syscache look-up, which these catalogues have.
+    // SAFETY: `object` outlives the call, and these catalogues have the syscache that the lookup needs.
     let schema = catalogs
         .contains(&object.classId)
         .then(|| unsafe { pg_sys::get_object_namespace(&object) })?;
@@ -194,7 +192,7 @@ fn schema_of((catalog, id): ObjectAddress) -> Option<ObjectAddress> {
         .then(|| (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32()))
 }
 
-/// Whatever needs a table that only some nodes have.
+/// The objects that depend on a table that only some nodes have.
 fn impossible(
     needs: &[Need],
     common: &BTreeSet<ObjectAddress>,
