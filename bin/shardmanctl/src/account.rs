@@ -16,10 +16,10 @@ use crate::exit::Refused;
 
 const NAME: &str = "postgres";
 
-/// Who runs the servers and owns their files.
+/// The account that runs the servers and owns their files.
 pub struct Account {
     user: User,
-    /// We are someone else (root) and have to become this account.
+    /// Whether this process runs as root and has to switch to the account.
     is_switched: bool,
 }
 
@@ -41,9 +41,8 @@ impl Account {
         Ok(Self { user, is_switched: true })
     }
 
-    /// A command that runs as this account, in `/`, without variables that
-    /// would reach into a server: `PG*`, and `RUST_BACKTRACE`, under which
-    /// PostgreSQL's errors would cost a backtrace each.
+    /// Builds a command that runs as this account, in `/`, without variables that would affect a server: `PG*`, and
+    /// `RUST_BACKTRACE`, under which each of PostgreSQL's errors would cost a backtrace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         command.current_dir("/");

@@ -1,4 +1,4 @@
-//! Where PostgreSQL's programs are, and that they are of the right version.
+//! Finding PostgreSQL's programs and checking their version.
 
 use std::io::{BufRead, BufReader};
 use std::ops::RangeInclusive;
@@ -19,7 +19,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// `named` if given, else what pg_config says, else the newest of Debian's.
+    /// Uses the directory `named` if given, else the one that pg_config reports, else Debian's newest.
     pub fn find(named: Option<&Path>) -> anyhow::Result<Self> {
         let dir = match named {
             Some(dir) => dir.to_path_buf(),
@@ -53,7 +53,7 @@ impl Binaries {
         self.dir.join(name)
     }
 
-    /// The directory itself.
+    /// The directory that contains the programs.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -68,12 +68,12 @@ impl Binaries {
     }
 }
 
-/// Runs a program; what it said is in the error.
+/// Runs a program. If it fails, the error includes its output.
 pub fn run(command: Command, name: &str) -> anyhow::Result<()> {
     output_of(command, name).map(drop)
 }
 
-/// The same; returns what it wrote to standard output.
+/// Runs a program and returns its standard output.
 pub fn output_of(mut command: Command, name: &str) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("could not run {name}"))?;
     if !output.status.success() {
@@ -83,8 +83,8 @@ pub fn output_of(mut command: Command, name: &str) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The same for a program that takes a while: `read` gets each line that it writes to standard
-/// error, at once, and says whether that was progress. Only what was none is in the error.
+/// Runs a program and passes each line of its standard error to `read` at once. `read` returns whether the line was a
+/// progress report; only the other lines are included in an error.
 pub fn run_reading(
     mut command: Command,
     name: &str,
@@ -107,7 +107,7 @@ pub fn run_reading(
     Ok(())
 }
 
-/// For what another program has said.
+/// Indents another program's output for inclusion in a message.
 pub fn indent(text: &str) -> String {
     text.trim_end().lines().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
 }

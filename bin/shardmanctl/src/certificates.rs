@@ -1,8 +1,7 @@
-//! The cluster's own authority, and the certificates that it gives to servers.
+//! The cluster's certificate authority, and the certificates that it issues to servers.
 //!
-//! Each node's folder `shardman` has the authority whole, `root.crt` and `root.key`: any node can
-//! certify a newcomer when others are lost. PostgreSQL reads a server's own certificate where it
-//! always does, in the data directory.
+//! Each node's folder `shardman` has both `root.crt` and `root.key`, so any node can certify a joining server when
+//! others are lost. PostgreSQL reads a server's own certificate from its usual place, the data directory.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -22,26 +21,26 @@ use x509_parser::prelude::X509Certificate;
 
 use crate::exit::Refused;
 
-/// What nodes verify each other with, and what signs certificates; in the data directory.
+/// The authority's certificate, with which nodes verify each other, and its key; relative to the data directory.
 pub const ROOT: &str = "shardman/root.crt";
 pub const ROOT_KEY: &str = "shardman/root.key";
-/// PostgreSQL's own places for a server's certificate.
+/// PostgreSQL's default paths of a server's certificate and key.
 pub const SERVER: &str = "server.crt";
 pub const SERVER_KEY: &str = "server.key";
 
 const PEM_END: &str = "-----END CERTIFICATE-----";
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Nobody can renew an authority without visiting all nodes and clients.
+/// The authority's validity period. It is long because a renewal affects all nodes and clients.
 const ROOT_LASTS: Duration = Duration::from_secs(30 * 365 * 86_400);
 const LASTS: Duration = Duration::from_secs(3 * 365 * 86_400);
-/// One that ends sooner is to be renewed.
+/// A certificate that expires within this time is due for renewal.
 pub const SOON: Duration = Duration::from_secs(60 * 86_400);
 
 /// The cluster's authority, whose key certifies servers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Authority {
-    /// Its own certificate, and behind it those of others that nodes trust as well.
+    /// The authority's certificate, followed by those of other authorities that nodes trust.
     pub certificate: String,
     pub key: String,
 }
@@ -53,7 +52,7 @@ pub struct Issued {
 }
 
 impl Authority {
-    /// A new one.
+    /// Generates a new authority.
     pub fn draw() -> anyhow::Result<Self> {
         let mut wanted = parameters("shardman cluster", ROOT_LASTS)?;
         wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -62,7 +61,7 @@ impl Authority {
         Ok(Authority { certificate: wanted.self_signed(&key)?.pem(), key: key.serialize_pem() })
     }
 
-    /// That in a data directory, if it is there with its key.
+    /// Reads the authority from a data directory, if both its certificate and its key are there.
     pub fn read(pgdata: &Path) -> anyhow::Result<Option<Self>> {
         let (certificate, key) = (pgdata.join(ROOT), pgdata.join(ROOT_KEY));
         if !certificate.exists() || !key.exists() {
@@ -71,14 +70,14 @@ impl Authority {
         Ok(Some(Authority { certificate: read(&certificate)?, key: read(&key)? }))
     }
 
-    /// Its own certificate alone.
+    /// The authority's own certificate, without those of other trusted authorities.
     pub fn own(&self) -> &str {
         let end =
             self.certificate.find(PEM_END).map_or(self.certificate.len(), |at| at + PEM_END.len());
         &self.certificate[..end]
     }
 
-    /// Has nodes trust another one as well, which the administrator has certificates from.
+    /// Adds another trusted authority, from which the administrator has certificates.
     pub fn trust(&mut self, other: &str) -> anyhow::Result<()> {
         check_authority(other)?;
         if !self.certificate.contains(other.trim()) {
@@ -87,7 +86,7 @@ impl Authority {
         Ok(())
     }
 
-    /// Puts it into a data directory.
+    /// Writes the authority's key and certificates into a data directory.
     pub fn write(&self, pgdata: &Path) -> anyhow::Result<()> {
         write_secret(&pgdata.join(ROOT_KEY), &self.key)?;
         write_secret(&pgdata.join(ROOT), &self.certificate)
@@ -114,15 +113,15 @@ fn parameters(name: &str, lasts: Duration) -> anyhow::Result<CertificateParams> 
     let mut wanted = CertificateParams::new(Vec::new())?;
     wanted.distinguished_name.remove(DnType::CommonName);
     wanted.distinguished_name.push(DnType::CommonName, name);
-    // The clocks of others may be behind.
+    // The clocks of other machines may be behind.
     wanted.not_before = (SystemTime::now() - DAY).into();
     wanted.not_after = (SystemTime::now() + lasts).into();
     Ok(wanted)
 }
 
 impl Issued {
-    /// Puts both in place. A server that reads them in between finds the old ones or one that
-    /// does not fit its key, and keeps what it has.
+    /// Writes the key and the certificate. A server that reloads in between finds the old pair or a mismatched one, and
+    /// keeps what it has.
     pub fn write(&self, certificate: &Path, key: &Path) -> anyhow::Result<()> {
         write_secret(key, &self.key)?;
         write_secret(certificate, &self.certificate)
@@ -136,18 +135,18 @@ pub fn certify_copy(pgdata: &Path, host: &str) -> anyhow::Result<()> {
     let (certificate, key) = (pgdata.join(SERVER), pgdata.join(SERVER_KEY));
     let is_ours =
         certificate.exists() && Certificate::read(&certificate)?.is_issued_by(authority.own())?;
-    // One of another authority is its owner's to renew.
+    // A certificate of another authority must be renewed by its owner.
     if is_ours {
         authority.certify(host)?.write(&certificate, &key)?;
     }
     Ok(())
 }
 
-/// A certificate as it is read.
+/// A parsed certificate.
 #[derive(Debug, Clone)]
 pub struct Certificate {
     der: Vec<u8>,
-    /// Hosts that it is for.
+    /// The hosts for which the certificate is valid.
     pub hosts: Vec<String>,
     pub issuer: String,
     pub ends: SystemTime,
@@ -155,12 +154,12 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// The first one of a file.
+    /// Reads the first certificate in a file.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         Self::parse(&read(path)?).with_context(|| format!("could not read {}", path.display()))
     }
 
-    /// The first one of a text.
+    /// Parses the first certificate in a PEM text.
     pub fn parse(pem: &str) -> anyhow::Result<Self> {
         let der = first(pem)?;
         let found = parse(&der)?;
@@ -176,7 +175,7 @@ impl Certificate {
         })
     }
 
-    /// Whether one of the authorities in a text has signed it.
+    /// Whether one of `authorities`, a PEM text, has signed this certificate.
     pub fn is_issued_by(&self, authorities: &str) -> anyhow::Result<bool> {
         let found = parse(&self.der)?;
         for authority in Pem::iter_from_buffer(authorities.as_bytes()) {
@@ -189,7 +188,7 @@ impl Certificate {
         Ok(false)
     }
 
-    /// Whether it is for a host.
+    /// Whether the certificate is valid for `host`.
     pub fn names(&self, host: &str) -> bool {
         let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
         let is_meant = |name: &String| {
@@ -199,12 +198,12 @@ impl Certificate {
         self.hosts.iter().any(is_meant)
     }
 
-    /// Whether it is over, or will be shortly.
+    /// Whether the certificate has expired or expires within [`SOON`].
     pub fn ends_soon(&self) -> bool {
         self.ends < SystemTime::now() + SOON
     }
 
-    /// Whole days that it is still valid.
+    /// The number of whole days until the certificate expires.
     pub fn days_left(&self) -> u64 {
         let left = self.ends.duration_since(SystemTime::now()).unwrap_or_default();
         left.as_secs() / DAY.as_secs()
@@ -237,7 +236,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))
 }
 
-/// Writes a file that only the owner of its data directory may read: whole, or not at all.
+/// Atomically writes a file that only the owner of its data directory may read.
 fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
     let write = || {
         let folder = path.parent().unwrap_or(Path::new("."));
@@ -259,7 +258,7 @@ fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
     written.with_context(|| format!("could not write {}", path.display()))
 }
 
-/// Root works in directories of others.
+/// Gives `path` the owner of `other`, because root may work in another account's directory.
 fn own_alike(path: &Path, other: &Path) -> std::io::Result<()> {
     let owner = other.metadata()?;
     if path.metadata()?.uid() == owner.uid() {
@@ -268,7 +267,7 @@ fn own_alike(path: &Path, other: &Path) -> std::io::Result<()> {
     chown(path, Some(owner.uid()), Some(owner.gid()))
 }
 
-/// Refuses a text that has no authority in it.
+/// Refuses a PEM text whose first certificate is not that of an authority.
 fn check_authority(pem: &str) -> anyhow::Result<()> {
     if !parse(&first(pem)?)?.is_ca() {
         bail!(Refused("the certificate is not that of an authority".into()));

@@ -577,7 +577,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// It stands in connection strings and certificates as it is.
+/// Validates a host name, which is used unquoted in connection strings and certificates.
 fn host(text: &str) -> Result<String, String> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || "._-:".contains(c);
     match !text.is_empty() && text.chars().all(is_part) {

@@ -1,4 +1,4 @@
-//! Connections to nodes: bounded in time, failing as [`CannotConnect`].
+//! Connections to nodes. Attempts have a timeout, and fail with [`CannotConnect`].
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .context("could not start the I/O runtime")
 }
 
-/// Reads a connection string that somebody wrote, and adds what libpq would add.
+/// Parses a connection string that the user gave, and adds the defaults that libpq would add.
 pub fn parse_written(connstr: &str) -> anyhow::Result<Config> {
     let around = Surroundings::here();
     let mut config = with_defaults(around.complete(connstr)?);
@@ -66,7 +66,7 @@ fn host_and_port(config: &Config) -> (String, u16) {
     (host, config.get_ports().first().copied().unwrap_or(5432))
 }
 
-/// Where `config` points to, without user and password.
+/// The address in `config`, without user and password.
 pub fn address(config: &Config) -> String {
     let (host, port) = host_and_port(config);
     format!("{host}:{port}")
@@ -77,7 +77,7 @@ pub fn as_user_of(ours: &Config, mut address: Config) -> Config {
     if let Some(user) = ours.get_user() {
         address.user(user);
     }
-    // Nodes verify each other with certificates that are not here.
+    // Nodes verify each other with certificate files that are not available here.
     address.tls = ours.tls.clone();
     let own = Surroundings::here().password(&address);
     match own.map(String::into_bytes).or_else(|| ours.get_password().map(<[u8]>::to_vec)) {
@@ -87,7 +87,7 @@ pub fn as_user_of(ours: &Config, mut address: Config) -> Config {
     address
 }
 
-/// The same for PostgreSQL's own programs. The password is not in it.
+/// Formats `config` as a connection string for PostgreSQL's own programs, without the password.
 pub fn conninfo(config: &Config) -> String {
     let (host, port) = host_and_port(config);
     format!(

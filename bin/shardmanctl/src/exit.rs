@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-/// Shown at the end of `--help`.
+/// The list of exit codes that is shown at the end of `--help`.
 pub const HELP: &str = "Exit codes:
   0  done
   1  failed: something that should work did not; the message says what
@@ -17,7 +17,7 @@ const USAGE: u8 = 2;
 const CANNOT_CONNECT: u8 = 3;
 const REFUSED: u8 = 4;
 
-/// An argument that clap accepted and that makes no sense all the same.
+/// An argument that clap accepted but that is invalid.
 #[derive(Debug)]
 pub struct BadUsage(pub String);
 
@@ -51,9 +51,9 @@ impl std::error::Error for BadUsage {}
 impl std::error::Error for CannotConnect {}
 impl std::error::Error for Refused {}
 
-/// The exit code for a failure: an error that is none of the above is 1.
+/// The exit code for a failure; 1 for an error that has none of this module's types.
 pub fn code_of(error: &anyhow::Error) -> u8 {
-    // Finds the kind under any context, and as a context.
+    // `is` finds the error type below any context, and as a context.
     if error.is::<BadUsage>() {
         USAGE
     } else if error.is::<CannotConnect>() {

@@ -1,8 +1,7 @@
-//! The operators' command line: reads the arguments, runs one command and
-//! turns its result into an exit code. What the commands do is in `dev`
-//! (clusters for development on this machine), `setup` (real servers), `inspect` (asking a cluster),
-//! `rebalance` (moving partitions), `standby` (servers that take nodes' places),
-//! `sql`, `console`, `backup`, `dump` and `pg_upgrade`.
+//! The operators' command line: reads the arguments, runs one command and turns its result into an exit code. The
+//! commands are in `dev` (development clusters on this machine), `setup` (real servers), `inspect` (querying a
+//! cluster), `rebalance` (moving partitions), `standby` (servers that nodes fail over to), `sql`, `console`, `backup`,
+//! `dump` and `pg_upgrade`.
 
 mod account;
 mod backup;

@@ -10,7 +10,7 @@ use serde::Serialize;
 /// The form of a command's result.
 #[derive(Clone, Copy)]
 pub struct Output {
-    /// One JSON document instead of text for people.
+    /// Whether to print one JSON document instead of human-readable text.
     pub is_json: bool,
 }
 
@@ -27,13 +27,13 @@ impl Output {
         };
         let mut out = io::stdout().lock();
         match writeln!(out, "{shown}").and_then(|()| out.flush()) {
-            // The reader has seen enough.
+            // The reader has closed the pipe, which is not an error.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => written.context("could not write the result"),
         }
     }
 
-    /// One line about what is going on; silent when a script reads JSON.
+    /// Prints one line of progress, unless the output is JSON.
     pub fn progress(self, line: &str) {
         if !self.is_json {
             eprintln!("{line}");

@@ -1,7 +1,7 @@
 //! `shardmanctl pg-upgrade`: what a node needs before and after PostgreSQL's own `pg_upgrade`.
 //!
-//! That takes no server with prepared transactions, and makes a data directory without the folder
-//! `shardman`, which says which node the server is and has the metadata log.
+//! `pg_upgrade` refuses a server with prepared transactions, and creates a data directory without the folder
+//! `shardman`, which holds the node's identity and the metadata log.
 
 use std::fs;
 use std::path::Path;
@@ -23,10 +23,10 @@ use crate::programs::{Programs, absolute, check_for_pg_ctl, shell_quoted};
 
 const FOLDER: &str = "shardman";
 const IDENTITY: &str = "identity.json";
-/// How often the server is stopped: clients of other nodes write to it until then, and what they
-/// have just prepared is in the way.
+/// The number of attempts to stop the server without prepared transactions. Clients of other nodes write to it until it
+/// stops, and may just have prepared one.
 const ATTEMPTS: u32 = 10;
-/// For the nodes to settle what is prepared.
+/// The timeout for the nodes to resolve prepared transactions.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -79,7 +79,7 @@ fn prepare(arguments: &PrepareUpgradeArguments, output: Output) -> anyhow::Resul
     })
 }
 
-/// Waits until nothing is prepared on the server for a moment.
+/// Waits for a moment in which the server has no prepared transactions.
 async fn until_settled(config: &tls::driver::Config, patience: Duration) -> anyhow::Result<()> {
     let begun = Instant::now();
     loop {
@@ -103,7 +103,7 @@ async fn until_settled(config: &tls::driver::Config, patience: Duration) -> anyh
 struct Server<'a> {
     programs: Programs,
     pgdata: &'a Path,
-    /// Debian has it elsewhere.
+    /// The path of the configuration, which Debian keeps outside the data directory.
     configuration: String,
 }
 
@@ -116,7 +116,7 @@ impl Server<'_> {
         run(start, "pg_ctl start").map_err(|error| error.context(format!("its log is {log}")))
     }
 
-    /// A server that was stopped in order has a file for each.
+    /// Whether the server has prepared transactions. After a clean shutdown it has a file for each.
     fn has_prepared(&self) -> anyhow::Result<bool> {
         let place = self.pgdata.join("pg_twophase");
         let mut files =
@@ -149,7 +149,7 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
         }
     }
     let system_identifier = system_identifier(&programs, to)?;
-    // A server that ran there without it has left a folder with its socket.
+    // A server that ran in the new directory without the node's folder has left one with its socket.
     let draft = to.join("shardman.new");
     for left in [&draft, &new] {
         if left.exists() {
@@ -160,7 +160,7 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
     let mut copy = programs.account.command("cp");
     copy.arg("--archive").arg(&old).arg(&draft);
     run(copy, "cp")?;
-    // initdb makes none.
+    // initdb creates no certificate or key.
     for file in [SERVER, SERVER_KEY] {
         if from.join(file).exists() && !to.join(file).exists() {
             let mut copy = programs.account.command("cp");
@@ -182,7 +182,7 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
     let mut identity: Value = serde_json::from_slice(&identity)
         .map_err(|_| Refused(format!("{} is damaged", path.display())))?;
     identity["system_identifier"] = system_identifier.into();
-    // In place: the file keeps its owner and mode.
+    // Write in place, so that the file keeps its owner and mode.
     fs::write(&path, serde_json::to_vec_pretty(&identity)?)
         .with_context(|| format!("could not write {}", path.display()))?;
     // The metadata log has this node's votes: it is on disk before the directory gets its name.

@@ -15,7 +15,7 @@ use crate::exit::BadUsage;
 /// The file that ALTER SYSTEM writes.
 pub const AUTO_CONF: &str = "postgresql.auto.conf";
 
-/// What they are and as whom they log in.
+/// The location of PostgreSQL's programs, and the credentials with which they run.
 pub struct Programs {
     pub account: Account,
     binaries: Binaries,
@@ -23,7 +23,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Those in `pg_bindir`, or that pg_config names; they log in with the password of `login`.
+    /// Finds the programs in `pg_bindir`, or where pg_config says. They log in with the password of `login`.
     pub fn find(pg_bindir: Option<&Path>, login: &Config) -> anyhow::Result<Self> {
         let password = login.get_password().map(|it| String::from_utf8_lossy(it).into_owned());
         Ok(Programs {
@@ -33,7 +33,7 @@ impl Programs {
         })
     }
 
-    /// One of them.
+    /// Builds a command that runs `program`.
     pub fn command(&self, program: &str) -> Command {
         let mut command = self.account.command(self.binaries.program(program));
         if let Some(password) = &self.password {
@@ -42,8 +42,7 @@ impl Programs {
         command
     }
 
-    /// A base backup of the server that is reached by `conninfo`. `look` learns how many bytes
-    /// are copied, and of how many.
+    /// Takes a base backup of the server at `conninfo`. `look` receives the bytes copied so far and the total.
     pub fn copy(
         &self,
         conninfo: &str,
@@ -62,7 +61,7 @@ impl Programs {
         check_for_pg_ctl(pgdata)?;
         let log = format!("{}.log", pgdata.display());
         let mut start = self.command("pg_ctl");
-        // A copy replays its WAL first.
+        // The timeout is long because a restored server replays its WAL first.
         start.args(["start", "--wait", "--timeout", "3600", "--log", &log, "--pgdata"]).arg(pgdata);
         run(start, "pg_ctl start").map_err(|error| error.context(format!("its log is {log}")))
     }
@@ -105,7 +104,7 @@ impl Programs {
     }
 }
 
-/// A path that the user gave, as programs need it: they run in `/`.
+/// Makes a path that the user gave absolute, since programs run in `/`.
 pub fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     std::path::absolute(path).with_context(|| format!("could not find {}", path.display()))
 }
@@ -121,12 +120,12 @@ pub fn check_for_pg_ctl(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A text as one word of a shell command.
+/// Quotes `text` as one word of a shell command.
 pub fn shell_quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Hands on what pg_basebackup or pg_rewind says of its progress; false for another line.
+/// Passes a progress report of pg_basebackup or pg_rewind to `look`. Returns false for any other line.
 pub fn watch(line: &str, look: impl Fn(u64, u64)) -> bool {
     let Some((done, total)) = progress_in(line) else { return false };
     look(done * 1024, total * 1024);
@@ -146,7 +145,7 @@ pub fn setting(name: &str, value: &str) -> String {
     format!("{name} = '{}'\n", value.replace('\n', "\\n").replace('\r', "\\r"))
 }
 
-/// Adds settings to those of ALTER SYSTEM, which win over all files; the last of several wins.
+/// Appends settings to those of ALTER SYSTEM, which override all other files. The last assignment wins.
 pub fn add_settings(pgdata: &Path, settings: &[(&str, &str)]) -> anyhow::Result<()> {
     let text: String = settings.iter().map(|(name, value)| setting(name, value)).collect();
     append(&pgdata.join(AUTO_CONF), &text)

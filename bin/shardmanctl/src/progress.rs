@@ -1,5 +1,5 @@
-//! How far a command is that takes a while, on standard error: a line that is written over on a
-//! terminal, and elsewhere, say in a log, a new line now and then.
+//! Progress reports of long commands, on standard error: one line that is overwritten on a terminal, and periodic new
+//! lines elsewhere, such as in a log.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 
 use crate::output::Output;
 
-/// Between two lines, and between two states of one that is written over.
+/// The intervals between new lines, and between updates of an overwritten line.
 const PERIODS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(200));
 
-/// What is counted.
+/// The unit in which progress is counted.
 #[derive(Clone, Copy)]
 pub enum Unit {
     Bytes,
     Lines,
 }
 
-/// Something that goes on, in one or more parts at the same time.
+/// The progress of an operation that has one or more concurrent parts.
 pub struct Progress {
     unit: Unit,
     form: Form,
@@ -33,14 +33,14 @@ enum Form {
 
 struct State {
     what: String,
-    /// Of each part, what is done and what there is to do.
+    /// The amount done and the total, for each part.
     parts: Vec<(u64, u64)>,
-    /// Since the last line, or the beginning.
+    /// When the last line was written, or else when the operation began.
     written: Instant,
 }
 
 impl Progress {
-    /// Nothing is shown when a script reads JSON.
+    /// Begins to report progress. Nothing is shown if the output is JSON.
     pub fn begin(what: String, parts: usize, unit: Unit, output: Output) -> Progress {
         let form = match (output.is_json, io::stderr().is_terminal()) {
             (true, _) => Form::Silent,
@@ -51,7 +51,7 @@ impl Progress {
         Progress { unit, form, state: Mutex::new(state) }
     }
 
-    /// Says at once what begins.
+    /// Announces the operation at once.
     pub fn announced(self) -> Progress {
         if self.form != Form::Silent {
             self.write(&self.state().what);
@@ -59,12 +59,12 @@ impl Progress {
         self
     }
 
-    /// Something else goes on now.
+    /// Changes the description of the operation.
     pub fn turn_to(&self, what: String) {
         self.state().what = what;
     }
 
-    /// How far one part is; its total is 0 while it is not known.
+    /// Records the progress of one part. `total` is 0 while it is unknown.
     pub fn set(&self, part: usize, done: u64, total: u64) {
         let mut state = self.state();
         if let Some(share) = state.parts.get_mut(part) {
@@ -82,7 +82,7 @@ impl Progress {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // What a thread that panicked has left is a line that is behind.
+        // A thread that panicked leaves nothing worse than an outdated line.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -141,7 +141,7 @@ mod tests {
         let mebibyte = 1 << 20;
         let parts = [(5 * mebibyte, 20 * mebibyte), (10 * mebibyte, 10 * mebibyte)];
         assert_eq!(line("copying", &parts, Unit::Bytes), "copying: 50 % of 30 MB");
-        // While one part does not know how much there is, nobody does.
+        // While the total of one part is unknown, so is the overall total.
         assert_eq!(line("copying", &[(5, 20), (7, 0)], Unit::Bytes), "copying: 12 bytes");
         // Where the total is an estimate there may be more.
         assert_eq!(line("dumping", &[(7, 5)], Unit::Lines), "dumping: 100 % of 5 lines");

@@ -1,5 +1,4 @@
-//! `shardmanctl rebalance` and `shardmanctl nodes drain`: a job, and how far its
-//! moves are.
+//! `shardmanctl rebalance` and `shardmanctl nodes drain`: submitting the job and showing the progress of its moves.
 
 use std::time::Duration;
 
@@ -15,10 +14,10 @@ use crate::inspect::{Member, open};
 use crate::output::{Output, table};
 use crate::progress::{Progress, Unit};
 
-/// Between two looks at the moves.
+/// The interval at which the moves are polled.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// What would move.
+/// A move that the job would make.
 #[derive(Serialize)]
 struct PlannedMove {
     part_name: String,
@@ -28,7 +27,7 @@ struct PlannedMove {
     reason: String,
 }
 
-/// How a job ended, or that it was begun.
+/// The status of a job that has ended or has just been submitted.
 #[derive(Serialize)]
 struct JobState {
     job: i64,
@@ -36,13 +35,13 @@ struct JobState {
     message: String,
 }
 
-/// `rebalance`.
+/// `shardmanctl rebalance`.
 pub fn rebalance(arguments: &RebalanceArguments, output: Output) -> anyhow::Result<()> {
     let by = if arguments.by_size { "'size'" } else { "'count'" };
     connect::runtime()?.block_on(async {
         let member = open(&arguments.target).await?;
         let table = match &arguments.table {
-            // The server reports a name that is no table's.
+            // If no table has this name, the server reports the error.
             Some(name) => literal(member.find_table(name).await?.as_ref().unwrap_or(name)),
             None => "NULL".to_owned(),
         };
@@ -55,7 +54,7 @@ pub fn rebalance(arguments: &RebalanceArguments, output: Output) -> anyhow::Resu
     })
 }
 
-/// `nodes drain`.
+/// `shardmanctl nodes drain`.
 pub fn drain(arguments: &DrainArguments, output: Output) -> anyhow::Result<()> {
     connect::runtime()?.block_on(async {
         let member = open(&arguments.target).await?;
@@ -113,7 +112,7 @@ async fn begun(member: &Member, job: i64, watch: bool, output: Output) -> anyhow
         state = state_of(member, job).await?;
     }
     drop(shown);
-    // "done" is what it says when something was left out.
+    // A job ends as "done" when it has left something out.
     let has_failed = ["failed", "canceled", "done"].contains(&state.status.as_str());
     let line = format!("job {}: {} {}", state.job, state.status, state.message);
     output.print(&state, |_| line.clone())?;
@@ -130,7 +129,7 @@ async fn state_of(member: &Member, job: i64) -> anyhow::Result<JobState> {
     Ok(JobState { job, status: row.try_get(0)?, message: row.try_get(1)? })
 }
 
-/// One that goes on.
+/// A move in progress.
 struct Move {
     part_name: String,
     source: i32,
@@ -138,7 +137,7 @@ struct Move {
     phase: String,
     bytes_copied: i64,
     bytes_total: i64,
-    /// What is in its way, if anything is.
+    /// What blocks the move, if anything does.
     message: String,
 }
 
@@ -166,7 +165,7 @@ async fn moves(member: &Member) -> anyhow::Result<Vec<Move>> {
     rows.iter().map(read).collect()
 }
 
-/// One line for all of them.
+/// Describes all running moves in one line.
 fn described(moves: &[Move]) -> Option<String> {
     let (first, others) = moves.split_first()?;
     let Move { part_name, source, destination, phase, .. } = first;

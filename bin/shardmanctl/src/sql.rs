@@ -19,11 +19,11 @@ use crate::output::{Output, table};
 struct Answer {
     columns: Vec<String>,
     rows: Vec<Vec<Option<String>>>,
-    /// How many rows it has changed, if it returned none.
+    /// The number of rows that the statement changed, if it returned none.
     changed: u64,
 }
 
-/// Runs what was given, or what is typed.
+/// Runs the given command or file, or else the statements that the user types.
 pub fn run(arguments: &SqlArguments, output: Output) -> anyhow::Result<()> {
     let script = match (&arguments.command, &arguments.file) {
         (Some(command), _) => Some(command.clone()),
@@ -42,7 +42,7 @@ pub fn run(arguments: &SqlArguments, output: Output) -> anyhow::Result<()> {
     let target = &arguments.target;
     let client = runtime.block_on(async {
         let client = connect::open_as_configured(&target.config()?, target.connect_timeout).await?;
-        // A statement ends with this program.
+        // Make the server cancel a running statement when this program exits.
         client.batch_execute("SET client_connection_check_interval = '2s'").await?;
         anyhow::Ok(client)
     })?;
@@ -64,7 +64,7 @@ impl Session {
         let mut answers = Vec::new();
         let mut rest = script;
         while !is_blank(rest) {
-            // The last one needs no semicolon.
+            // The last statement needs no semicolon.
             let (statement, after) = first_statement(rest).unwrap_or((rest, ""));
             rest = after;
             if is_blank(statement) {
@@ -80,7 +80,7 @@ impl Session {
         if self.output.is_json { self.output.print(&answers, |_| String::new()) } else { Ok(()) }
     }
 
-    /// Until the end of the input, or `\q`.
+    /// Reads and runs statements until the end of the input, or `\q`.
     fn converse(&self) -> anyhow::Result<()> {
         let mut text = String::new();
         let mut lines = io::stdin().lock().lines();
@@ -170,7 +170,7 @@ fn as_text(answer: &Answer) -> String {
     format!("{}\n{}", table.to_string().trim_end(), count(answer.rows.len()))
 }
 
-/// Whether there is nothing but blanks and comments.
+/// Whether `text` has nothing but white space and comments.
 fn is_blank(text: &str) -> bool {
     pieces(text).next().is_none()
 }

@@ -1,4 +1,4 @@
-//! `shardmanctl standby`: from a node to a server that takes its place.
+//! `shardmanctl standby`: creating a standby to which a node can fail over.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ use crate::output::{Output, table};
 use crate::programs::{Programs, absolute, add_settings, check_for_pg_ctl, watch};
 use crate::progress::{Progress, Unit};
 
-/// For the standby to catch up with what was written while it was made.
+/// The timeout for the standby to catch up with what was written while it was created.
 const IN_SYNC_WITHIN: Duration = Duration::from_secs(120);
-/// Between two looks.
+/// The interval at which the standby's state is polled.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A row of `shardman.standbys`.
@@ -53,7 +53,7 @@ pub fn add(arguments: &AddStandbyArguments, output: Output) -> anyhow::Result<()
             programs: Programs::find(arguments.pg_bindir.as_deref(), &member.config)?,
             pgdata: &pgdata,
             node: id,
-            // The same 64 bits.
+            // SQL returns the unsigned identifier as a bigint with the same 64 bits.
             system_identifier: node.try_get::<_, i64>(1)? as u64,
             port: to.get_ports().first().copied().unwrap_or(5432),
             host: connect::address(&to).rsplit_once(':').map_or("", |(host, _)| host).to_owned(),
@@ -109,12 +109,12 @@ struct Server<'a> {
     programs: Programs,
     pgdata: &'a Path,
     port: u16,
-    /// Where other nodes reach it.
+    /// The host at which other nodes reach the standby.
     host: String,
     node: i32,
-    /// Of the node's data directory.
+    /// The system identifier of the node's data directory.
     system_identifier: u64,
-    /// How it reaches the node.
+    /// The connection string by which the standby reaches the node.
     source: String,
 }
 
@@ -126,7 +126,7 @@ impl Server<'_> {
         self.programs.copy(&self.source, pgdata, &["--write-recovery-conf"], look)
     }
 
-    /// Copies what has changed, if the server still has the WAL that pg_rewind reads, or all.
+    /// Rewinds the old data directory if the WAL that pg_rewind needs is still there, or else copies everything.
     fn replace(&self, output: Output) -> anyhow::Result<()> {
         self.check_old()?;
         let mut rewind = self.programs.command("pg_rewind");
@@ -148,12 +148,12 @@ impl Server<'_> {
         Ok(())
     }
 
-    /// Where the old directory goes.
+    /// The path to which the old data directory is moved.
     fn kept(&self) -> PathBuf {
         PathBuf::from(format!("{}.old", self.pgdata.display()))
     }
 
-    /// Refuses a directory that is not of this node, or is in use.
+    /// Refuses a data directory that does not belong to this node, or is in use.
     fn check_old(&self) -> anyhow::Result<()> {
         let shown = self.pgdata.display();
         if self.kept().exists() {
@@ -185,7 +185,7 @@ impl Server<'_> {
             )));
         }
         certificates::certify_copy(self.pgdata, &self.host)?;
-        // The node's own settings came along.
+        // The node's own settings were copied with its data.
         self.programs.confine(self.pgdata)?;
         add_settings(self.pgdata, &[("port", &self.port.to_string())])?;
         self.programs.start(self.pgdata)

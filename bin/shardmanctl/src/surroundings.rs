@@ -1,5 +1,5 @@
-//! What a connection string leaves open, from where libpq takes it: variables of the environment, the
-//! service file and the password file.
+//! Defaults for what a connection string omits, from libpq's sources: environment variables, the service file and the
+//! password file.
 
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ use tokio_postgres::config::Host;
 
 use crate::exit::BadUsage;
 
-/// What is around a program.
+/// The environment variables and files from which connection defaults come.
 pub struct Surroundings {
     variables: HashMap<String, String>,
     /// The lines of the service file.
@@ -23,13 +23,13 @@ pub struct Surroundings {
 }
 
 impl Surroundings {
-    /// Those of this program, read once.
+    /// The defaults of this process, which are read once.
     pub fn here() -> &'static Surroundings {
         static HERE: OnceLock<Surroundings> = OnceLock::new();
         HERE.get_or_init(Surroundings::read)
     }
 
-    /// Files that are not there are empty.
+    /// Reads the variables and files. A missing file counts as empty.
     fn read() -> Surroundings {
         let variables: HashMap<_, _> = env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -44,14 +44,14 @@ impl Surroundings {
         Surroundings { variables, services, passwords: passwords.unwrap_or_default() }
     }
 
-    /// Whether they say where a server is.
+    /// Whether the environment variables name a server.
     pub fn name_a_server(&self) -> bool {
         ["PGHOST", "PGPORT", "PGSERVICE"].iter().any(|name| self.variables.contains_key(*name))
     }
 
-    /// Reads a connection string, and adds what it leaves open.
+    /// Parses a connection string, and adds defaults for what it omits.
     pub fn complete(&self, connstr: &str) -> anyhow::Result<Config> {
-        // The driver does not know it.
+        // The driver does not know the keyword `service`.
         let (connstr, service) = conninfo::take_out(connstr, &["service"]).map_err(unreadable)?;
         let mut config = parse(&connstr)?;
         let service = service
@@ -135,7 +135,7 @@ impl Surroundings {
     }
 }
 
-/// A file of secrets; like libpq, not one that others may read.
+/// Reads a file of secrets. Like libpq, ignores one that other users may read.
 fn read_secret(path: &Path) -> Option<String> {
     let mode = fs::metadata(path).ok()?.permissions().mode();
     if mode & 0o077 != 0 {
@@ -150,12 +150,12 @@ fn parse(connstr: &str) -> anyhow::Result<Config> {
     Ok(connstr.parse().map_err(unreadable)?)
 }
 
-/// The string itself is left out: it may have a password in it.
+/// The error for an invalid connection string. It omits the string, which may contain a password.
 fn unreadable(problem: impl std::fmt::Display) -> BadUsage {
     BadUsage(format!("could not read the connection string: {problem}"))
 }
 
-/// Adds what `config` leaves open.
+/// Takes from `more` the parameters that `config` omits.
 fn fill(config: &mut Config, more: &Config) {
     if config.get_hosts().is_empty() {
         for host in more.get_hosts() {
@@ -185,7 +185,7 @@ fn fill(config: &mut Config, more: &Config) {
     config.tls.fill(&more.tls);
 }
 
-/// A line of the password file: a backslash takes the next character as it is.
+/// Splits a line of the password file into fields. A backslash escapes the next character.
 fn fields(line: &str) -> Vec<String> {
     let mut fields = vec![String::new()];
     let mut letters = line.chars();

@@ -1,4 +1,4 @@
-//! What the files of a backup have to pass before a server runs on them.
+//! Checks that the files of a backup must pass before a server runs on them.
 
 use std::fs;
 use std::path::Path;
@@ -9,11 +9,11 @@ use super::{data_of, wal_of};
 use crate::binaries::{output_of, run};
 use crate::programs::Programs;
 
-/// The hexadecimal digits that name a complete segment of WAL.
+/// The number of hexadecimal digits in the name of a complete WAL segment.
 const SEGMENT_DIGITS: usize = 24;
 
-/// Compares a data directory with its `backup_manifest`. Configuration, certificates and logs at its top are the
-/// administrator's to add and to change.
+/// Compares a data directory with its `backup_manifest`. The administrator may add and change the configuration files,
+/// certificates and logs at its top level.
 pub fn check_files(programs: &Programs, pgdata: &Path) -> anyhow::Result<()> {
     let is_data = |name: &str| {
         ["backup_label", "base", "global"].contains(&name)

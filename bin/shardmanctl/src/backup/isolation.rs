@@ -35,7 +35,7 @@ const DETACHED: &[(&str, &str)] = &[
 /// In force from the first start until [`disable_subscriptions`] is done.
 pub const NO_SUBSCRIPTION_WORKERS: (&str, &str) = ("max_logical_replication_workers", "0");
 
-/// Changes the configuration of a copy that has not been started yet.
+/// Isolates the configuration of a restored server that has not been started yet.
 pub fn detach(programs: &Programs, pgdata: &Path) -> anyhow::Result<()> {
     programs.confine(pgdata)?;
     add_settings(pgdata, DETACHED)?;
@@ -55,7 +55,7 @@ pub fn detach(programs: &Programs, pgdata: &Path) -> anyhow::Result<()> {
 pub struct Subscription {
     pub database: String,
     pub name: String,
-    /// The publisher's slot, which stays the original's.
+    /// The slot on the publisher, which still belongs to the original server.
     pub slot: Option<String>,
 }
 

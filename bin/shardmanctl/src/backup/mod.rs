@@ -23,25 +23,25 @@ pub use save::save;
 
 const MANIFEST: &str = "backup.json";
 
-/// What a backup holds.
+/// The manifest of a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Backup {
-    /// Of the restore point.
+    /// The name of the restore point.
     pub name: String,
     pub nodes: Vec<SavedNode>,
 }
 
-/// One node of it.
+/// One node of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedNode {
     pub id: i32,
     pub name: String,
-    /// Where it was reached.
+    /// The node's address at the time of the backup.
     pub connstr: String,
 }
 
 impl Backup {
-    /// The backup in a directory; one that is not complete has no manifest.
+    /// Reads the manifest in `dir`. An incomplete backup has none.
     fn read(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(MANIFEST);
         let text = std::fs::read(&path).map_err(|error| {
@@ -63,7 +63,7 @@ fn data_of(dir: &Path, node: i32) -> PathBuf {
     dir.join(format!("node{node}"))
 }
 
-/// Has a directory for each tablespace, named by its OID.
+/// The directory with a subdirectory for each tablespace of `node`, named by its OID.
 fn tablespaces_of(dir: &Path, node: i32) -> PathBuf {
     dir.join(format!("node{node}.tablespaces"))
 }

@@ -1,4 +1,4 @@
-//! Bringing nodes back as they were at the backup's instant.
+//! Restoring nodes to the instant of a backup.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,16 +29,16 @@ use crate::programs::{
 };
 use crate::progress::{Progress, Unit};
 
-/// For a server to replay its WAL.
+/// The timeout for a server to replay its WAL.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(3600);
-/// Between two looks.
+/// The interval between checks whether recovery has ended.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Between two looks at how much is copied.
+/// The interval between measurements of the copy's progress.
 const LOOK: Duration = Duration::from_secs(1);
-/// For each connection.
+/// The timeout of each connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A server that runs again.
+/// A restored server that is running.
 #[derive(Serialize)]
 struct Restored {
     node: i32,
@@ -101,7 +101,7 @@ pub fn restore(arguments: &RestoreArguments, output: Output) -> anyhow::Result<(
         started.push((server, lasting));
     }
     let restored = connect::runtime()?.block_on(async {
-        // All at once: no majority confirms a copy, so each holds its first statement for ten seconds.
+        // Concurrently: no majority confirms a restored server, so each delays its first statement by ten seconds.
         let disabled = try_join_all(started.iter().map(|(it, _)| it.end_recovery())).await?;
         let mut restored = Vec::new();
         for ((server, lasting), disabled) in started.iter().zip(disabled) {
@@ -141,7 +141,7 @@ async fn begin_cluster(first: &Config, servers: &[Restored]) -> anyhow::Result<(
     begun.map(drop).map_err(|error| anyhow::anyhow!("{}", connect::describe(&error)))
 }
 
-/// Bytes of the files in a directory. What comes and goes meanwhile may be left out.
+/// The total size of the files in `dir`, in bytes. Files that are created or removed meanwhile may be missed.
 fn size_of(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.filter_map(|entry| match entry.metadata().ok()? {
@@ -155,7 +155,7 @@ fn size_of(dir: &Path) -> u64 {
 struct Server<'a> {
     node: i32,
     pgdata: PathBuf,
-    /// Where the other nodes reach it.
+    /// The address at which the other nodes reach this server.
     connstr: String,
     login: Config,
     programs: &'a Programs,
@@ -213,15 +213,15 @@ impl Server<'_> {
         })
     }
 
-    /// Gives the copy its own address, and cuts it off from its original.
+    /// Gives the restored server its own address, and isolates it from its original.
     fn configure(&self, host: &str, port: u16) -> anyhow::Result<()> {
         certificates::certify_copy(&self.pgdata, host)?;
         isolation::detach(self.programs, &self.pgdata)?;
         add_settings(&self.pgdata, &[("port", &port.to_string())])
     }
 
-    /// Has it replay its WAL up to the restore point, and begin a history of its own there. Returns
-    /// postgresql.auto.conf without the settings that are only for this.
+    /// Makes the server replay its WAL up to the restore point and begin a new timeline there. Returns
+    /// postgresql.auto.conf without the settings that are only for recovery.
     fn begin_recovery(&self, wal: &Path, point: &str) -> anyhow::Result<Vec<u8>> {
         let path = self.pgdata.join(AUTO_CONF);
         let lasting =
@@ -259,7 +259,7 @@ impl Server<'_> {
     ) -> anyhow::Result<Restored> {
         self.programs.stop(&self.pgdata)?;
         let path = self.pgdata.join(AUTO_CONF);
-        // In place: the file keeps its owner and mode.
+        // Write in place, so that the file keeps its owner and mode.
         fs::write(&path, lasting).with_context(|| format!("could not write {}", path.display()))?;
         durable::sync(&path)?;
         self.programs.start(&self.pgdata)?;
@@ -267,7 +267,7 @@ impl Server<'_> {
         Ok(Restored { node: self.node, connstr, pgdata, disabled_subscriptions })
     }
 
-    /// A session with the server once it can be written to.
+    /// Waits until the server accepts writes, and returns a session with it.
     async fn recovered(&self) -> anyhow::Result<Client> {
         let begun = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! Saving all nodes.
+//! Taking a backup of all nodes.
 
 use std::fs;
 use std::path::Path;
@@ -58,7 +58,7 @@ pub fn save(arguments: &BackupArguments, output: Output) -> anyhow::Result<()> {
     })
 }
 
-/// The members but for witnesses, which have to be active.
+/// Lists the members other than witnesses. All of them must be active.
 async fn nodes_with_rows(member: &Member) -> anyhow::Result<Vec<SavedNode>> {
     let mut nodes = Vec::new();
     for row in
@@ -86,12 +86,12 @@ async fn save_nodes(
     output: Output,
 ) -> anyhow::Result<()> {
     for node in nodes {
-        // A backup that was interrupted, a day ago or more, has left its slot.
+        // Drop the slots that interrupted backups left a day ago or more.
         let sql = "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots
                    WHERE slot_name ~ '^shardmanctl_[0-9]+$' AND NOT active
                      AND split_part(slot_name, '_', 2)::bigint < extract(epoch FROM now()) - 86400";
         node.ask(sql, &[]).await?;
-        // Its server keeps what is written from now on.
+        // The slot makes the server retain its WAL from now on.
         let sql = "SELECT pg_create_physical_replication_slot($1, true)";
         node.ask(sql, &[&name]).await?;
     }
@@ -112,14 +112,14 @@ async fn save_nodes(
         bail!("the nodes of the cluster changed during the backup; make another");
     }
     for node in nodes {
-        // Only those that were known before are copied into the backup's directory.
+        // Only tablespaces that were known beforehand are copied into the backup's directory.
         if tablespaces(&node.client).await? != node.tablespaces {
             bail!(
                 "the tablespaces of node {} changed during the backup; make another",
                 node.node.id
             );
         }
-        // Complete segments only; the program stops when it has something behind the end.
+        // Only complete segments are used; pg_receivewal stops when it has received WAL past the end.
         node.ask("SELECT pg_switch_wal()", &[]).await?;
         let row = node.ask("SELECT pg_current_wal_lsn()::text", &[]).await?;
         node.ask("SELECT pg_create_restore_point($1)", &[&format!("{name}_end")]).await?;
@@ -174,7 +174,7 @@ impl Source<'_> {
         programs.copy(&connect::conninfo(&self.address), &pgdata, &options, look)
     }
 
-    /// What was written since the slot was made, up to `end`.
+    /// Receives the WAL that was written since the slot was created, up to `end`.
     fn receive_wal(&self, programs: &Programs, end: String) -> anyhow::Result<()> {
         let wal = wal_of(self.dir, self.node.id);
         fs::create_dir(&wal).with_context(|| format!("could not make {}", wal.display()))?;

@@ -1,5 +1,4 @@
-//! Sessions with a node for the console: made when somebody asks, and made anew, with another node if
-//! need be, when one is lost.
+//! The console's sessions with a node. They are opened on demand and reopened when lost, with another node if need be.
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ const OTHERS: &str = "SELECT connstr FROM shardman.nodes WHERE state = 'active' 
 pub struct Asker {
     named: Config,
     timeout: Duration,
-    /// Where the other nodes are, as the last one said that was asked.
+    /// The addresses of the other nodes, according to the node that was asked last.
     others: Mutex<Vec<Config>>,
     quick: Mutex<Option<Member>>,
     slow: Mutex<Option<Member>>,
@@ -37,7 +36,7 @@ impl Asker {
         Ok(asker)
     }
 
-    /// The answer, as JSON.
+    /// Runs the query of `question` and returns its result as JSON.
     pub async fn ask(&self, question: &Question) -> anyhow::Result<String> {
         let lane = if question.is_slow { &self.slow } else { &self.quick };
         let mut session = lane.lock().await;
@@ -45,7 +44,7 @@ impl Asker {
             Some(member) if !member.is_closed() => member,
             _ => self.connect().await?,
         };
-        // One that did not answer in time is not asked again.
+        // A session whose query timed out is not used again.
         let row = member.one(&question.statement()).await?;
         *session = Some(member);
         Ok(row.try_get(0)?)

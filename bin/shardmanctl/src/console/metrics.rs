@@ -1,10 +1,10 @@
-//! Answers as Prometheus reads them.
+//! Metrics in Prometheus' text format.
 
 use std::fmt::Write;
 
 use serde::Deserialize;
 
-/// A row of the question `nodes`: what a server that does not answer would say is missing.
+/// A row of the question `nodes`. Values that a server reports itself are missing if it is unreachable.
 #[derive(Deserialize)]
 pub struct Node {
     id: i32,
@@ -31,7 +31,7 @@ pub struct Node {
     standbys: Vec<Standby>,
 }
 
-/// A standby of it.
+/// A standby of a node.
 #[derive(Deserialize)]
 pub struct Standby {
     in_sync: bool,
@@ -44,7 +44,7 @@ pub struct Check {
     ok: bool,
 }
 
-/// Name, help, whether it only grows, and the value of a node.
+/// A metric's name, its help text, whether it is a counter, and the function that gives a node's value.
 type Metric = (&'static str, &'static str, bool, fn(&Node) -> Option<f64>);
 
 const METRICS: [Metric; 21] = [
@@ -85,7 +85,7 @@ const METRICS: [Metric; 21] = [
     ("deadlocks_total", "Transactions that ended a deadlock of nodes.", true, |n| n.deadlocks),
 ];
 
-/// The whole page.
+/// Renders the page of all metrics.
 pub fn render(nodes: &[Node], checks: &[Check]) -> String {
     let mut text = String::new();
     for (name, help, grows, value) in METRICS {

@@ -1,8 +1,7 @@
-//! `shardmanctl console`: a page that shows the cluster, and figures for Prometheus beside it.
+//! `shardmanctl console`: a web page that shows the cluster, and metrics for Prometheus.
 //!
-//! It reads, and changes nothing. `questions` has what a node is asked, `asker` the sessions for it,
-//! `metrics` makes Prometheus' text of the answers. The page itself is in `page`: its script asks for
-//! `/data/…` again and again.
+//! The console is read-only. `questions` has the queries, `asker` the sessions that run them, and `metrics` formats the
+//! results for Prometheus. The web page is in `page`; its script polls `/data/…`.
 
 mod asker;
 mod metrics;
@@ -30,7 +29,7 @@ const PAGE: &str = include_str!("page/console.html");
 const SCRIPT: &str = include_str!("page/console.js");
 const STYLE: &str = include_str!("page/console.css");
 
-/// Serves until it is interrupted.
+/// Serves the console until the process is interrupted.
 pub fn run(arguments: &ConsoleArguments, output: Output) -> anyhow::Result<()> {
     connect::runtime()?.block_on(async {
         let target = &arguments.target;
@@ -59,8 +58,8 @@ fn router(asker: Arc<Asker>) -> Router {
         .with_state(asker)
 }
 
-/// A page of another site that has its own name lead to this machine must not read the answers: on a
-/// loopback address only requests by that address, or for localhost, are served.
+/// Guards against DNS rebinding, by which another site's page could read the answers: on a loopback address, only
+/// requests for that address or for localhost are served.
 async fn check_host(State(address): State<SocketAddr>, request: Request, next: Next) -> Response {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     if address.ip().is_loopback() && !host.is_some_and(is_this_machine) {

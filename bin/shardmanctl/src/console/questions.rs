@@ -1,28 +1,28 @@
-//! What the console asks a node. Every answer is a JSON array with an object a row.
+//! The console's queries. Each result is a JSON array with one object per row.
 
-/// One of them.
+/// A query of the console.
 pub struct Question {
-    /// In the page's requests.
+    /// The name by which the web page requests the query.
     pub name: &'static str,
-    /// The rows.
+    /// The query that returns the rows.
     sql: &'static str,
-    /// It looks at each table: others do not wait for it.
+    /// Whether the query examines every table. It then uses a separate session, so as not to delay the others.
     pub is_slow: bool,
 }
 
 impl Question {
-    /// The whole statement, for one value.
+    /// The statement that returns all rows as one JSON value.
     pub fn statement(&self) -> String {
         format!("SELECT coalesce(json_agg(t), '[]')::text FROM ({}) AS t", self.sql)
     }
 
-    /// The question of that name.
+    /// Looks a question up by name.
     pub fn named(name: &str) -> Option<&'static Question> {
         ALL.iter().find(|question| question.name == name)
     }
 }
 
-/// The nodes, and how their servers are.
+/// The nodes and the state of their servers.
 pub const NODES: Question = Question {
     name: "nodes",
     is_slow: false,
@@ -43,7 +43,7 @@ FROM shardman.nodes AS n
 ORDER BY n.id",
 };
 
-/// What may be wrong.
+/// The results of the health checks.
 pub const HEALTH: Question = Question {
     name: "health",
     is_slow: true,

@@ -17,14 +17,14 @@ const LOCK_FILE: &str = "dev.lock";
 const LOCK_BOUND: Duration = Duration::from_secs(60);
 const LOCK_POLL: Duration = Duration::from_millis(50);
 
-/// A cluster's directory, what is remembered in it and what it needs to run.
+/// A cluster's directory, the state saved in it, and what is needed to run its servers.
 pub struct Cluster {
-    /// Absolute, free of symbolic links.
+    /// The cluster's directory: absolute and free of symbolic links.
     pub dir: PathBuf,
     pub state: State,
     pub account: Account,
     pub binaries: Binaries,
-    /// Held while this value lives, by commands that change something.
+    /// The directory's lock, which commands that change something hold while this value lives.
     _lock: Option<File>,
 }
 
@@ -33,13 +33,13 @@ impl Cluster {
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
         let cluster = Self::open_unlocked(dir)?;
         let lock = Some(lock(&cluster.dir)?);
-        // Another command may have changed it while we waited.
+        // Another command may have changed the state while we waited.
         let state = State::load(&cluster.dir)?;
         Ok(Self { state, _lock: lock, ..cluster })
     }
 
-    /// Opens an existing cluster to look at it or to signal its processes,
-    /// which must be possible while another command waits for a server.
+    /// Opens an existing cluster to inspect it or to signal its processes, which must be possible while another command
+    /// waits for a server.
     pub fn open_unlocked(dir: &Path) -> anyhow::Result<Self> {
         let Ok(dir) = dir.canonicalize() else {
             bail!(Refused(format!("there is no development cluster in {}", dir.display())));
@@ -83,7 +83,7 @@ impl Cluster {
         Ok(Self { dir, state, account, binaries, _lock: Some(lock) })
     }
 
-    /// The server at this position.
+    /// The server of `node`.
     pub fn server<'a>(&'a self, node: &'a Node) -> Server<'a> {
         Server { account: &self.account, binaries: &self.binaries, dir: &self.dir, node }
     }
@@ -100,7 +100,7 @@ impl Cluster {
         }
     }
 
-    /// initdb for those that lack it, all at the same time; remembers success.
+    /// Runs initdb concurrently for the servers that are not initialized yet, and records success.
     pub fn initialize_missing(&mut self) -> anyhow::Result<()> {
         let missing: Vec<usize> = (0..self.state.nodes.len())
             .filter(|&index| !self.state.nodes[index].is_initialized)
@@ -108,7 +108,7 @@ impl Cluster {
         if missing.is_empty() {
             return Ok(());
         }
-        // A port in use shall not cost an initdb first.
+        // Report a port that is in use before spending time on initdb.
         for &index in &missing {
             self.server(&self.state.nodes[index]).check_port()?;
         }
@@ -130,7 +130,7 @@ impl Cluster {
         std::thread::scope(|scope| {
             let threads: Vec<_> =
                 nodes.map(|node| scope.spawn(move || work(self.server(node)))).collect();
-            // All are joined before the first error is returned.
+            // All threads are joined before the first error is returned.
             let results: Vec<_> = threads
                 .into_iter()
                 .map(|thread| match thread.join() {
@@ -161,7 +161,7 @@ fn is_ours_to_fill(dir: &Path) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Waits for other commands on `dir` to end; held until the file is closed.
+/// Locks `dir`, waiting for other commands to end. The lock is held until the file is closed.
 fn lock(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join(LOCK_FILE);
     let file = File::create(&path).with_context(|| format!("could not make {}", path.display()))?;

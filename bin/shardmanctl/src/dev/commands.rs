@@ -62,8 +62,7 @@ fn new_state(arguments: &UpArguments, binaries: &Binaries) -> anyhow::Result<Sta
     Ok(state)
 }
 
-/// What exists keeps its shape: an argument that says otherwise is refused
-/// rather than ignored.
+/// Refuses arguments that contradict the existing cluster, rather than ignoring them.
 fn check_same_shape(state: &State, arguments: &UpArguments) -> anyhow::Result<()> {
     let dir = arguments.dir.dir.display();
     let count = state.nodes.len();
@@ -91,12 +90,12 @@ fn add(arguments: &AddArguments, output: Output) -> anyhow::Result<()> {
     let mut cluster = Cluster::open(&arguments.dir.dir)?;
     let index = cluster.state.add_node()?;
     cluster.server(&cluster.state.nodes[index]).check_port()?;
-    // Remembered first: after an interruption `dev up` goes on from here.
+    // Save the state first, so that `dev up` resumes from here after an interruption.
     cluster.state.save(&cluster.dir)?;
     bring_up(&mut cluster, output, &arguments.wait)
 }
 
-/// Everything that is missing to a running cluster; nothing else.
+/// Takes those steps towards a running cluster that are still missing.
 fn bring_up(cluster: &mut Cluster, output: Output, wait: &WaitArguments) -> anyhow::Result<()> {
     let run_dir = cluster.dir.join("run");
     if settings::socket_dir(&run_dir).is_none() {
@@ -243,7 +242,7 @@ fn resume(arguments: &NodeArguments, output: Output) -> anyhow::Result<()> {
     done(output, &format!("node {}: {count} processes resumed", arguments.node))
 }
 
-/// A command whose whole result is one sentence.
+/// Prints the result of a command that has only one sentence to report.
 fn done(output: Output, message: &str) -> anyhow::Result<()> {
     output.print(&json!({ "message": message }), |_| message.to_owned())
 }

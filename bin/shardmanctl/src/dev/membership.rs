@@ -1,5 +1,5 @@
-//! From running servers to one cluster: the extension, the first node, the
-//! others, and the wait until every node knows every node as active.
+//! Forms a cluster of running servers: creates the extension, founds the cluster on the first node, adds the others,
+//! and waits until every node sees every node as active.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use super::state::Node;
 use crate::connect;
 use crate::output::Output;
 
-/// Between two looks at a catalog view, which has no event to wait for.
+/// The polling interval for catalog views, which have no event to wait for.
 const POLL: Duration = Duration::from_millis(100);
 const CONNECT_BOUND: Duration = Duration::from_secs(10);
 
@@ -28,7 +28,7 @@ pub fn form(cluster: &mut Cluster, output: Output, timeout: Duration) -> anyhow:
             let number = node.number;
             let joined = join(cluster, index, output, deadline).await;
             let id = joined.with_context(|| {
-                // Before the error, which is the last thing a person reads.
+                // Print the log before the error, which should be the last thing that the user reads.
                 let tail = cluster.server(node).log_tail();
                 eprintln!("the log of node {number} ends with\n{tail}");
                 format!("node {number} did not become a member")
@@ -119,8 +119,7 @@ async fn wait_until_all_are_active(
     }
 }
 
-/// How many nodes are active in the eyes of `node`, and whether it knows a
-/// leader: without one, no metadata could change yet.
+/// How many nodes `node` sees as active, and whether it knows a leader, without which no metadata can change.
 async fn view_of(node: &Node) -> anyhow::Result<(i64, bool)> {
     let client = session(node).await?;
     let statement = "SELECT count(*) FILTER (WHERE state = 'active'), \

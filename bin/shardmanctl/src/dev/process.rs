@@ -15,9 +15,9 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Between two looks at /proc, which has no event to wait for.
+/// The polling interval for /proc, which has no event to wait for.
 const POLL: Duration = Duration::from_millis(10);
-/// For processes to stop or vanish after a signal that they cannot refuse.
+/// The timeout for processes to stop or exit after a signal that they cannot catch.
 const SIGNAL_BOUND: Duration = Duration::from_secs(20);
 
 /// One process at one moment.
@@ -27,7 +27,7 @@ struct Process {
     parent: i32,
     /// The letter in /proc: `T` is stopped by a signal, `Z` is dead.
     state: char,
-    /// Tells a process from a later one with the same pid.
+    /// The start time, which distinguishes a process from a later one with the same pid.
     start_time: u64,
 }
 
@@ -35,15 +35,15 @@ struct Process {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
     Running,
-    /// All of them stopped by a signal.
+    /// All processes are stopped by a signal.
     Paused,
-    /// No process.
+    /// The server has no processes.
     Stopped,
-    /// No postmaster, but children that it left.
+    /// The postmaster is gone, but children of it remain.
     Orphaned,
 }
 
-/// The processes of the server whose data directory this is.
+/// The processes of the server that runs in one data directory.
 pub struct Processes {
     data_dir: PathBuf,
 }
@@ -54,7 +54,7 @@ impl Processes {
         Self { data_dir: data_dir.to_path_buf() }
     }
 
-    /// What they are doing now.
+    /// The current state of the server's processes.
     pub fn activity(&self) -> anyhow::Result<Activity> {
         let processes = self.list()?;
         if processes.is_empty() {
@@ -67,8 +67,7 @@ impl Processes {
         Ok(if is_paused { Activity::Paused } else { Activity::Running })
     }
 
-    /// SIGSTOP for all: the postmaster first, so that no new child escapes.
-    /// Returns how many there are.
+    /// Sends SIGSTOP to all processes, the postmaster first so that no new child escapes. Returns their number.
     pub fn freeze(&self) -> anyhow::Result<usize> {
         let deadline = Instant::now() + SIGNAL_BOUND;
         if let Some(postmaster) = self.postmaster(&self.list()?) {
@@ -87,7 +86,7 @@ impl Processes {
         }
     }
 
-    /// SIGCONT for all: the postmaster last, so that it finds its children alive.
+    /// Sends SIGCONT to all processes, the postmaster last so that it finds its children alive.
     pub fn thaw(&self) -> anyhow::Result<usize> {
         let processes = self.list()?;
         let postmaster = self.postmaster(&processes).map(|process| process.pid);
@@ -100,16 +99,16 @@ impl Processes {
         Ok(processes.len())
     }
 
-    /// SIGKILL for all at once, as a crash of the machine would; returns when
-    /// they are gone. The number is that of the processes found.
+    /// Kills all processes at once, as a crash of the machine would, and waits until they are gone. Returns the number
+    /// of processes found.
     pub fn kill(&self) -> anyhow::Result<usize> {
         let deadline = Instant::now() + SIGNAL_BOUND;
-        // Frozen first: none of them sees another one die.
+        // Freeze the processes first, so that none sees another one die.
         let count = self.freeze()?;
         let mut doomed: Vec<Process> = Vec::new();
         loop {
-            // One that is on its way out is no longer found by its program and
-            // directory, but may hold its sockets still: remember it.
+            // An exiting process is no longer found by its program and directory, but may still hold its sockets, so
+            // remember it.
             for process in self.list()? {
                 send(&process, Signal::SIGKILL)?;
                 if !doomed.iter().any(|known| known.pid == process.pid) {
@@ -154,8 +153,8 @@ impl Processes {
         processes.iter().find(|process| process.pid == recorded).cloned()
     }
 
-    /// Not just anything that works in the data directory: an operator's shell
-    /// may stand there, and must survive.
+    /// Whether `pid` runs `postgres` in the data directory. The directory alone is not enough: an operator's shell may
+    /// be there, and must survive.
     fn is_postgres_here(&self, pid: i32) -> bool {
         let is_here = fs::read_link(format!("/proc/{pid}/cwd"))
             .is_ok_and(|directory| directory == self.data_dir);
@@ -173,7 +172,7 @@ impl Processes {
         for entry in fs::read_dir("/proc").context("could not read /proc")? {
             let name = entry.context("could not read /proc")?.file_name();
             let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
-            // One that ended meanwhile is no error.
+            // A process that has exited meanwhile is not an error.
             all.extend(read_process(pid).filter(|process| !is_dead(process)));
         }
         let in_data_dir: HashSet<i32> = all
@@ -185,7 +184,7 @@ impl Processes {
     }
 }
 
-/// Those of `all` that are in `roots` or descend from one that is.
+/// The processes of `all` that are in `members` or descend from one that is.
 fn with_descendants(mut all: Vec<Process>, mut members: HashSet<i32>) -> Vec<Process> {
     loop {
         let before = members.len();
@@ -228,7 +227,7 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Process> {
     })
 }
 
-/// Whether this very process, not a later one with its pid, is there.
+/// Whether `process` itself still exists, rather than a later one with its pid.
 fn is_alive(process: &Process) -> bool {
     read_process(process.pid)
         .is_some_and(|now| now.start_time == process.start_time && !is_dead(&now))

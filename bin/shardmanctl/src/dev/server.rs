@@ -1,4 +1,4 @@
-//! One server of a development cluster: made, started, stopped.
+//! Creating, starting and stopping one server of a development cluster.
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom};
@@ -30,22 +30,22 @@ pub struct Server<'a> {
 }
 
 impl Server<'_> {
-    /// Where its data are.
+    /// The server's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join(format!("node{}", self.node.number))
     }
 
-    /// Where it writes its messages.
+    /// The server's log file.
     pub fn log_file(&self) -> PathBuf {
         self.dir.join(format!("node{}.log", self.node.number))
     }
 
-    /// Its processes.
+    /// The server's processes.
     pub fn processes(&self) -> Processes {
         Processes::of(&self.data_dir())
     }
 
-    /// initdb and configuration; what an interrupted attempt left is removed.
+    /// Runs initdb and writes the configuration, after removing what an interrupted attempt left.
     pub fn initialize(&self, state: &State) -> anyhow::Result<()> {
         let data = self.data_dir();
         if data.exists() {
@@ -142,7 +142,7 @@ impl Server<'_> {
         Ok(true)
     }
 
-    /// The last lines of its log, indented.
+    /// The last lines of the server's log, indented.
     pub fn log_tail(&self) -> String {
         match tail(&self.log_file()) {
             Ok(text) if text.trim().is_empty() => "  (the log is empty)".to_owned(),
@@ -169,7 +169,7 @@ fn tail(path: &Path) -> std::io::Result<String> {
     if length <= LOG_TAIL_BYTES {
         return Ok(text);
     }
-    // The first line is cut somewhere.
+    // The first line may be incomplete.
     Ok(text.split_once('\n').map_or(text.clone(), |(_, rest)| rest.to_owned()))
 }
 

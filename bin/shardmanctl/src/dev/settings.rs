@@ -10,7 +10,7 @@ use crate::programs::setting;
 /// PostgreSQL's limit for the path of a socket, without the final zero.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
-/// As many nodes as a cluster has room for at least, with so many clients each and so many logs.
+/// Servers are sized for at least `NODES` nodes, with `CLIENTS` clients each, and `LOGS` row logs.
 const NODES: usize = 4;
 const CLIENTS: u32 = 20;
 const LOGS: u32 = 2;
@@ -22,8 +22,8 @@ pub fn socket_dir(run_dir: &Path) -> Option<&Path> {
     (longest.as_os_str().len() <= MAX_SOCKET_PATH_BYTES).then_some(run_dir)
 }
 
-/// What is included at the end of postgresql.conf.
-/// `known` are the settings that its PostgreSQL has, one a line.
+/// The text that is included at the end of postgresql.conf. `known` lists the settings of this PostgreSQL, one per
+/// line.
 pub fn postgresql_conf(state: &State, node: &Node, run_dir: &Path, known: &str) -> String {
     let sockets = socket_dir(run_dir).map(|dir| dir.display().to_string()).unwrap_or_default();
     let mut settings: Vec<(&str, String)> = vec![
@@ -44,14 +44,14 @@ pub fn postgresql_conf(state: &State, node: &Node, run_dir: &Path, known: &str) 
     if !state.is_plain {
         settings.push(("shared_preload_libraries", "shardman".into()));
         settings.push(("shardman.database", "postgres".into()));
-        // Later releases of each version ask which libraries may decode their WAL.
+        // Later minor releases of each version require a list of the libraries that may decode WAL.
         let plugins = ("output_plugin_libraries", "pgoutput, shardman");
         if known.lines().any(|line| line.starts_with(plugins.0)) {
             settings.push((plugins.0, plugins.1.into()));
         }
     }
     let own = settings.iter().map(|(key, value)| (*key, value.as_str()));
-    // The user's come last: the last one of several wins.
+    // The user's settings come last, because the last assignment wins.
     let users = state.config.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let mut text =
         String::from("# Written by shardmanctl dev; postgresql.auto.conf wins over it.\n");

@@ -1,4 +1,4 @@
-//! What is remembered about a development cluster, in `DIR/dev.json`.
+//! The saved state of a development cluster, in `DIR/dev.json`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,19 +13,19 @@ pub const MARKER: &str = ".shardmanctl-dev";
 const FILE: &str = "dev.json";
 const FORMAT: u32 = 1;
 
-/// A development cluster as its directory remembers it.
+/// The saved state of a development cluster.
 #[derive(Serialize, Deserialize)]
 pub struct State {
     format: u32,
     /// Node K listens on this port plus K minus 1.
     pub base_port: u16,
-    /// Servers without the extension.
+    /// Whether the servers run without the extension.
     pub is_plain: bool,
-    /// Whether servers wait for the disk.
+    /// Whether the servers flush their writes to disk.
     pub is_durable: bool,
     /// PostgreSQL's programs; data directories belong to one major version.
     pub pg_bindir: PathBuf,
-    /// Where nodes reach each other, if not where they listen.
+    /// The host at which nodes reach each other, if it is not the one on which they listen.
     #[serde(default)]
     pub peer_host: Option<String>,
     /// Settings the user added, in order.
@@ -33,15 +33,15 @@ pub struct State {
     pub nodes: Vec<Node>,
 }
 
-/// One server of it.
+/// One server of a development cluster.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Node {
     /// 1, 2, …: the number that `--node` takes.
     pub number: u16,
     pub port: u16,
-    /// initdb and configuration are complete.
+    /// Whether initdb and the configuration are complete.
     pub is_initialized: bool,
-    /// Its id in the cluster, once it has joined.
+    /// The node's id in the cluster, once it has joined.
     pub member_id: Option<i32>,
 }
 
@@ -64,7 +64,7 @@ impl State {
         Ok(state)
     }
 
-    /// How the other nodes reach one: no user, the node role logs in.
+    /// The connection string by which other nodes reach `node`. It names no user, since the node role logs in.
     pub fn address(&self, node: &Node) -> String {
         let host = self.peer_host.as_deref().unwrap_or("127.0.0.1");
         format!("host={host} port={} dbname=postgres", node.port)
@@ -115,7 +115,7 @@ impl State {
 }
 
 impl Node {
-    /// What a client passes to psql.
+    /// The connection string for clients such as psql.
     pub fn connstr(&self) -> String {
         format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port)
     }

@@ -41,8 +41,8 @@ SET lc_monetary = 'C';
 SET array_nulls = on;
 ";
 
-/// The text of one COPY into a table with a log. A log takes 16 MB a transaction, and a narrow row with its keys is
-/// many times as large there as its text.
+/// The size limit for the text of one COPY into a table with a log. A log accepts 16 MB per transaction, and a narrow
+/// row with its keys is many times as large there as its text.
 const LOGGED_BYTES: usize = 256 * 1024;
 
 /// Writes the dump.
@@ -58,7 +58,7 @@ pub fn dump(arguments: &DumpArguments, output: Output) -> anyhow::Result<()> {
         let snapshot = Snapshot::take(&session, &observer, &named).await?;
         let target = if arguments.plain { Target::Plain } else { Target::Cluster };
         let dump = Dump::prepare(&binaries, snapshot, target).await?;
-        // Where the dump itself is on the screen, nothing is to come between.
+        // Progress reports must not be mixed into a dump that goes to the terminal.
         let is_on_screen = arguments.file.is_none() && io::stdout().is_terminal();
         let progress =
             (!is_on_screen).then(|| Progress::begin("dumping".into(), 1, Unit::Lines, output));
@@ -99,8 +99,8 @@ impl<'a> Dump<'a> {
         Ok(Dump { binaries, snapshot, target, plan, schema, sequence_positions })
     }
 
-    /// A file has a whole dump on disk afterwards, or is empty: psql would load a part of one
-    /// without an error.
+    /// Writes the dump to a file and flushes it. A failure leaves the file empty, because psql would load a partial
+    /// dump without an error.
     async fn write_file(
         self,
         path: &Path,
@@ -166,7 +166,7 @@ fn write_texts(out: &mut dyn Write, texts: &[&str]) -> anyhow::Result<()> {
 struct Counting<'a> {
     out: &'a mut dyn Write,
     lines: u64,
-    /// With the number of rows that are expected.
+    /// The progress display, and the expected number of rows.
     progress: Option<(Progress, u64)>,
 }
 

@@ -24,20 +24,20 @@ pub struct PgDump<'a> {
 }
 
 impl PgDump<'_> {
-    /// A section without rows.
+    /// Returns the text of a section that has no rows.
     pub fn text(&self, section: &str) -> anyhow::Result<String> {
         let mut text = Vec::new();
         self.write(section, &mut text)?;
         String::from_utf8(text).context("pg_dump's output is not UTF-8")
     }
 
-    /// Passes a section on to `out` as it comes.
+    /// Streams a section to `out`.
     pub fn write(&self, section: &str, out: &mut dyn Write) -> anyhow::Result<()> {
         let mut command = self.command();
         command.args(["--section", section]).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().context("could not run pg_dump")?;
         let copied = child.stdout.take().map_or(Ok(0), |mut printed| io::copy(&mut printed, out));
-        // The pipe is closed: the program ends, whatever became of the copy.
+        // The pipe is closed, so pg_dump exits whether or not the copy succeeded.
         let status = child.wait().context("pg_dump was lost")?;
         copied.context("could not write the dump")?;
         if !status.success() {
@@ -54,7 +54,7 @@ impl PgDump<'_> {
         let conninfo = format!("{} options={}", connect::conninfo(config), quoted(&options));
         let mut command = Command::new(self.binaries.program("pg_dump"));
         command.env_remove("PGTZ").env_remove("PGDATESTYLE").env("PGCLIENTENCODING", "UTF8");
-        // Not in the arguments, which others on this machine may see.
+        // Keep the password out of the arguments, which other users of this machine can see.
         if let Some(password) = config.get_password() {
             command.env("PGPASSWORD", &*String::from_utf8_lossy(password));
         }

@@ -12,13 +12,13 @@ use crate::inspect::Member;
 /// One sharded table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardedTable {
-    /// Quoted and qualified.
+    /// The table's quoted and qualified name.
     pub name: String,
-    /// Tables of one group stay together.
+    /// The table's colocation group.
     pub group: i64,
-    /// `num_parts`.
+    /// The option `num_parts`.
     pub parts: i32,
-    /// Elements of a WITH list.
+    /// The storage parameters, as elements of a WITH list.
     pub storage: Vec<String>,
     /// `partition_by` and `partition_bounds`, as elements of a WITH list.
     pub ranges: Vec<String>,
@@ -29,9 +29,9 @@ pub struct ShardedTable {
 /// One replicated table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicatedTable {
-    /// Quoted and qualified.
+    /// The table's quoted and qualified name.
     pub name: String,
-    /// The log that carries its changes.
+    /// The row log that carries the table's changes.
     pub log: Option<String>,
     /// Columns that can be given values, as a list.
     pub stored_columns: Option<String>,
@@ -57,7 +57,7 @@ SELECT n.nspname, c.relname, t.rel, t.group_id, t.num_parts, t.leaf_options,
 FROM shardman.sharded_table t JOIN pg_class c ON c.oid = t.rel JOIN pg_namespace n ON n.oid = c.relnamespace
 ORDER BY t.table_id";
 
-/// Release 0.1.0 has none.
+/// Whether the catalogue has range subpartitions; that of release 0.1.0 does not.
 const HAS_RANGES: &str = "SELECT to_regclass('shardman.subpart') IS NOT NULL";
 
 const RANGES: &str = "\
@@ -72,7 +72,7 @@ FROM shardman.replicated_table t JOIN pg_class c ON c.oid = t.rel JOIN pg_namesp
      LEFT JOIN shardman.logs l ON l.log_id = t.log_id
 ORDER BY t.table_id";
 
-/// What `pgzlog_add_cluster()` makes.
+/// The views that `pgzlog_add_cluster()` creates.
 const CATALOG_VIEWS: &str = "\
 SELECT n.nspname, c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE n.nspname = 'pgzlog_metadata' AND c.relkind = 'v' AND c.relname IN ('log', 'replicated_tables')";
@@ -88,7 +88,7 @@ FROM shardman.sequence s JOIN pg_sequence q ON q.seqrelid = s.rel
 ORDER BY 1, 2";
 
 impl Plan {
-    /// Asks a member.
+    /// Reads the managed objects in `scope` from a member's catalogues.
     pub async fn read(member: &Member, scope: &Scope) -> anyhow::Result<Self> {
         let mut plan = Plan { tables: Self::read_sharded(member, scope).await?, ..Plan::default() };
         for row in member.rows(REPLICATED).await? {
@@ -106,7 +106,7 @@ impl Plan {
         for row in member.rows(CATALOG_VIEWS).await? {
             plan.catalog_views.push(qualified(row.try_get(0)?, row.try_get(1)?));
         }
-        // The catalogue of an earlier release has none.
+        // The catalogue of an earlier release has no distributed schemas.
         let has_schemas = "SELECT to_regclass('shardman.distributed_schema') IS NOT NULL";
         if scope.only.is_empty() && member.one(has_schemas).await?.try_get(0)? {
             let schemas = "SELECT schema::text FROM shardman.distributed_schema ORDER BY group_id";
@@ -159,7 +159,7 @@ impl Plan {
         names.into_iter().map(add).collect()
     }
 
-    /// Statements that have later tables of distributed schemas follow those of the dump.
+    /// Statements that distribute the schemas again, so that tables created later are colocated with the dumped ones.
     pub fn distributed_schemas(&self) -> String {
         let distribute = |name: &String| {
             format!("SELECT shardman.distribute_schema({});\n", literal(&quote_identifier(name)))
@@ -168,7 +168,7 @@ impl Plan {
     }
 }
 
-/// Statements that have managed sequences continue after every value that any node was given.
+/// Statements that make managed sequences continue after every value that any node was given.
 pub async fn sequence_positions(member: &Member, scope: &Scope) -> anyhow::Result<String> {
     let mut statements = String::new();
     for row in member.rows(SEQUENCES).await? {
@@ -180,14 +180,14 @@ pub async fn sequence_positions(member: &Member, scope: &Scope) -> anyhow::Resul
         let unused = format!("SELECT shardman.unused_value({})", row.try_get::<_, u32>(2)?);
         let value: i64 = member.one(&unused).await?.try_get(0)?;
         let sequence = literal(&qualified(schema, name));
-        // An exhausted sequence answers with its end, which has been given.
+        // An exhausted sequence returns its last value, which has been handed out already.
         let is_called = value == row.try_get::<_, i64>(5)?;
         statements += &format!("SELECT pg_catalog.setval({sequence}, {value}, {is_called});\n");
     }
     Ok(statements)
 }
 
-/// How many rows there are to dump, as statistics have it; 0 if the user may not see those.
+/// Estimates the number of rows to dump from statistics; 0 if the user may not read those.
 pub async fn estimate_rows(member: &Member, scope: &Scope) -> anyhow::Result<u64> {
     let may = "SELECT to_regclass('shardman.stat_parts') IS NOT NULL AND pg_has_role('pg_monitor', 'USAGE')";
     if !member.one(may).await?.try_get::<_, bool>(0)? {

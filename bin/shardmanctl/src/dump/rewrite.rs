@@ -1,4 +1,4 @@
-//! From pg_dump's text of one node to statements for another place.
+//! Rewrites pg_dump's output for one node into statements for a plain server or a new cluster.
 
 use std::collections::HashMap;
 
@@ -25,8 +25,8 @@ pub struct Schema {
     pub after_rows: String,
 }
 
-/// Gives managed tables the form that they are to have; every other byte stays as it is. Fails if
-/// a table of the plan is not in the schema.
+/// Rewrites the definitions of managed tables for `target`; every other byte stays as it is. Fails if a table of the
+/// plan is not in the schema.
 pub fn rewrite(schema: &Schema, plan: &Plan, target: Target) -> anyhow::Result<Schema> {
     let (before, after) = (statements(&schema.before_rows)?, statements(&schema.after_rows)?);
     let replicated = plan.replicated.iter().filter(|_| target == Target::Cluster);
@@ -74,14 +74,14 @@ fn is_about_the_extension(statement: &Statement<'_>) -> bool {
         .any(|words| statement.after(0, words).is_some())
 }
 
-/// Whether it grants or revokes a right on the extension's schema or on something in it.
+/// Whether `statement` grants or revokes a privilege on the extension's schema or on an object in it.
 fn is_own_right(statement: &Statement<'_>) -> bool {
     // One word for the kind of the object stands between ON and the name.
     matches!(statement.token(0), "GRANT" | "REVOKE")
         && statement.find(1, "ON").is_some_and(|on| statement.token(on + 2) == "shardman")
 }
 
-/// Has a managed sequence become unlogged after its creation: one that is created so belongs to one node.
+/// Makes a managed sequence unlogged only after its creation, since one that is created unlogged is local to one node.
 fn logged_at_first(statement: &Statement<'_>, plan: &Plan) -> Option<[Edit; 2]> {
     let (name, _) = statement.table(statement.after(0, "CREATE UNLOGGED SEQUENCE")?)?;
     let alter =
@@ -98,7 +98,7 @@ fn created_table(statement: &Statement<'_>) -> Option<(String, usize)> {
 struct Rewriter<'a> {
     target: Target,
     sharded: HashMap<&'a str, &'a ShardedTable>,
-    /// Empty for a plain server, where these are ordinary tables.
+    /// The replicated tables by name. Empty for a plain server, where they are ordinary tables.
     replicated: HashMap<&'a str, &'a ReplicatedTable>,
     /// `CONSTRAINT … PRIMARY KEY …` of each replicated table that has one.
     keys: HashMap<String, &'a str>,
@@ -116,8 +116,8 @@ impl<'a> Rewriter<'a> {
         Some(statement.remove())
     }
 
-    /// pg_dump makes keys and indexes of a partitioned table alone and attaches those of its
-    /// partitions; here there is nothing to attach.
+    /// Removes ONLY. pg_dump creates keys and indexes on a partitioned table alone and then attaches those of its
+    /// partitions, but this dump has none to attach.
     fn without_only(&self, statement: &Statement<'_>) -> Option<Edit> {
         let on_index = || {
             let name = statement.after(0, "CREATE INDEX");
@@ -129,7 +129,7 @@ impl<'a> Rewriter<'a> {
         self.sharded.contains_key(table.as_str()).then(|| statement.remove_token(at - 1))
     }
 
-    /// `None` if a managed table's statement does not have the form that pg_dump gives it.
+    /// Rewrites CREATE TABLE. `None` if a managed table's statement does not have the form that pg_dump gives it.
     fn create_table(
         &mut self,
         statement: &Statement<'_>,

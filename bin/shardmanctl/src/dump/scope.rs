@@ -16,14 +16,14 @@ const EXTENSION_SCHEMAS: [&str; 6] =
 /// The part of the database that is dumped.
 #[derive(Default)]
 pub struct Scope {
-    /// Qualified names. If there are any, only these tables are dumped.
+    /// The qualified names of the tables to dump; empty for all tables.
     pub only: Vec<String>,
     /// Schemas that belong to the cluster and not to the user.
     pub own_schemas: Vec<String>,
 }
 
 impl Scope {
-    /// `named` are tables as [`Member::find_table`] returns them; all tables if there are none.
+    /// Reads the scope. `named` are tables as [`Member::find_table`] returns them; empty means all tables.
     pub async fn read(member: &Member, named: &[String]) -> anyhow::Result<Self> {
         let mut scope = Scope::default();
         for row in member.rows("SELECT nspname FROM pg_namespace").await? {

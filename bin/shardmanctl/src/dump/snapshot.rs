@@ -16,8 +16,8 @@ use super::scope::Scope;
 use crate::connect::describe;
 use crate::inspect::Member;
 
-/// For each lock. pg_dump's requests can queue behind a schema change that waits for ours, which is
-/// a deadlock that no server sees.
+/// The timeout for each lock. pg_dump's requests can queue behind a schema change that waits for our locks, which is a
+/// deadlock that no server sees.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// New snapshots are taken for this long while concurrent changes make them unusable.
@@ -26,7 +26,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Commits on all nodes wait while a snapshot is taken, so they get time between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// This node's state, unless it is active. One that joins may not have heard of itself yet.
+/// This node's state, unless it is active. A joining node may not have its own row yet.
 const OTHER_STATE: &str = "\
 SELECT nullif(coalesce((SELECT state FROM shardman.nodes WHERE id = shardman.my_id()), 'joining'), 'active')";
 
@@ -48,11 +48,11 @@ SELECT p.node_id, array_agg(DISTINCT t.rel::regclass::text)::text
 FROM shardman.sharded_table AS t JOIN shardman.placement AS p USING (group_id)
 WHERE t.rel = ANY ($1) GROUP BY p.node_id ORDER BY p.node_id";
 
-/// Release 0.1.0 can only ask all nodes.
+/// Whether a query can be sent to a single node. Release 0.1.0 can only query all nodes.
 const CAN_ASK_ONE_NODE: &str = "SELECT to_regproc('shardman.node_query') IS NOT NULL";
 
-/// Changes with each schema change of the cluster, and when one of the tables `$1` of this node
-/// gets other files or another name.
+/// A value that changes with each schema change of the cluster, and when one of the tables `$1` is rewritten or renamed
+/// on this node.
 const SCHEMA_VERSION: &str = "\
 SELECT concat_ws(' ',
     (SELECT applied_index FROM shardman.log_position WHERE queue = 'ddl') + (SELECT count(*) FROM shardman.ddl_done),
@@ -62,7 +62,7 @@ SELECT concat_ws(' ',
 pub struct Snapshot<'a> {
     /// The transaction's session.
     pub session: &'a Member,
-    /// What pg_dump imports.
+    /// The identifier of the exported snapshot, which pg_dump imports.
     pub id: String,
     pub scope: Scope,
 }
@@ -216,7 +216,7 @@ async fn reads_of_logged_tables(session: &Member, scope: &Scope) -> anyhow::Resu
     Ok(reads)
 }
 
-/// Runs statements whose waits the server bounds.
+/// Runs statements without a client-side timeout; the server limits their waits.
 async fn run(session: &Member, statements: &str) -> anyhow::Result<()> {
     session.client().batch_execute(statements).await.map_err(classified)
 }

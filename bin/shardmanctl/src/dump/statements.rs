@@ -14,7 +14,7 @@ pub fn qualified(schema: &str, name: &str) -> String {
     format!("{}.{}", quote_identifier(schema), quote_identifier(name))
 }
 
-/// A text that takes the place of some bytes of the script.
+/// A replacement for a byte range of the script.
 pub struct Edit {
     pub range: Range<usize>,
     pub text: String,
@@ -82,7 +82,7 @@ impl<'a> Statement<'a> {
         words.split(' ').try_fold(at, |at, word| (self.token(at) == word).then_some(at + 1))
     }
 
-    /// Where `words` first stand outside of parentheses, from `from` on.
+    /// The index of the first occurrence of `words` outside parentheses, from `from` on.
     pub fn find(&self, from: usize, words: &str) -> Option<usize> {
         let mut at = from;
         while at < self.last() {

@@ -10,12 +10,12 @@ use crate::certificates;
 use crate::connect;
 use crate::output::{Output, table};
 
-/// One way between two nodes.
+/// The connection from one node to another.
 #[derive(Serialize)]
 struct Link {
     from: i32,
     to: i32,
-    /// What is in the way, if anything.
+    /// Why the connection fails, if it does.
     reason: Option<String>,
     hint: Option<String>,
 }
@@ -23,11 +23,11 @@ struct Link {
 #[derive(Serialize)]
 struct Findings {
     links: Vec<Link>,
-    /// Everything else, a line each.
+    /// The problems that do not concern links, one line each.
     troubles: Vec<String>,
 }
 
-/// What a node tells of itself.
+/// What a node reports about itself.
 #[derive(Deserialize)]
 struct Seen {
     to_node_id: i32,
@@ -35,7 +35,7 @@ struct Seen {
     hint: Option<String>,
 }
 
-/// Prints what there is, and fails if something is wrong.
+/// Prints the findings, and fails if something is wrong.
 pub async fn check(member: &Member, output: Output) -> anyhow::Result<()> {
     let links = links(member).await?;
     let mut troubles = health(member).await?;
@@ -52,7 +52,7 @@ pub async fn check(member: &Member, output: Output) -> anyhow::Result<()> {
     }
 }
 
-/// As each node sees them. One that the asked node does not reach is asked from here.
+/// The links as each node sees them. A node that is unreachable from `member` is queried directly.
 async fn links(member: &Member) -> anyhow::Result<Vec<Link>> {
     let mut links = Vec::new();
     for row in member.rows("SELECT node_id, to_node_id, reason, hint FROM shardman.links").await? {
@@ -95,7 +95,7 @@ async fn health(member: &Member) -> anyhow::Result<Vec<String>> {
     member.rows(sql).await?.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 
-/// Settings that have less than the connections of the same server ask for.
+/// Reports the settings that are too low for the number of connections of their server.
 async fn sizes(member: &Member) -> anyhow::Result<Vec<String>> {
     let sql = "SELECT n.node_id, (n.answer->'sizes')::text, (SELECT count(*) FROM shardman.nodes),
                       (SELECT count(*) FROM shardman.logs)
@@ -113,7 +113,7 @@ async fn sizes(member: &Member) -> anyhow::Result<Vec<String>> {
 }
 
 fn too_small(id: i32, nodes: u32, logs: u32, present: impl Fn(&str) -> Option<u32>) -> Vec<String> {
-    /// Fewer clients than that are hardly meant.
+    /// Room for fewer clients than this is unlikely to be intended.
     const FEW: u32 = 5;
     let Some(connections) = present("max_connections") else { return Vec::new() };
     let load = Load::of_connections(nodes, logs, connections);

@@ -10,19 +10,19 @@ use tokio_postgres::{Client, Row};
 use crate::connect;
 use crate::exit::Refused;
 
-/// Catalog views answer from local data; longer than this is a failure.
+/// The timeout for queries of catalog views, which answer from local data.
 const QUERY_BOUND: Duration = Duration::from_secs(30);
 
-/// A server that takes a node's place has to catch up first.
+/// The timeout for changes of the cluster. A server that replaces a node has to catch up first.
 const CHANGE_BOUND: Duration = Duration::from_secs(120);
 
-/// For copying whatever a node needs.
+/// The timeout for calls that may copy all the data that a node needs.
 const LONGEST: Duration = Duration::from_secs(86_400);
 
 /// A session with a node that belongs to a cluster.
 pub struct Member {
     client: Client,
-    /// How the session was made: other nodes are asked as the same user.
+    /// The session's connection parameters. Other nodes are queried as the same user.
     pub config: Config,
     pub connect_timeout: Duration,
     pub id: i32,
@@ -74,7 +74,7 @@ impl Member {
         Ok(rows.first().map(|row| row.try_get(0)).transpose()?.flatten())
     }
 
-    /// The same for several tables, each of which must exist.
+    /// Resolves each of `names` with [`Self::find_table`]. All the tables must exist.
     pub async fn find_tables(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
         let mut tables = Vec::new();
         for name in names {
@@ -84,12 +84,12 @@ impl Member {
         Ok(tables)
     }
 
-    /// All rows of `statement`, within a bound.
+    /// Returns all rows of `statement`, with a timeout.
     pub async fn rows(&self, statement: &str) -> anyhow::Result<Vec<Row>> {
         self.query(statement, &[], QUERY_BOUND).await
     }
 
-    /// Calls a function that changes the cluster, which may take its time.
+    /// Calls a function that changes the cluster, with a longer timeout than that of queries.
     pub async fn call(
         &self,
         statement: &str,
@@ -98,7 +98,7 @@ impl Member {
         self.query(statement, parameters, CHANGE_BOUND).await.map(drop)
     }
 
-    /// The same for a function that returns something, however long it takes.
+    /// Calls a function that may take very long, and returns its result.
     pub async fn obtain(
         &self,
         statement: &str,

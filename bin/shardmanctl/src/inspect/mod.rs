@@ -64,7 +64,7 @@ pub fn accept_node(arguments: &AcceptArguments, output: Output) -> anyhow::Resul
     change(&arguments.target, "SELECT shardman.accept_node($1)", &[&arguments.id], output)
 }
 
-/// Calls a function, and shows the nodes as they are then.
+/// Calls a function that changes the cluster, and then prints the nodes.
 fn change(
     target: &Target,
     sql: &str,

@@ -18,9 +18,9 @@ pub struct Node {
     pub raft_role: Option<String>,
     pub system_identifier: i64,
     pub reachable: bool,
-    /// Why not, if not.
+    /// Why the node is unreachable, if it is.
     pub unreachable_reason: Option<String>,
-    /// Partitions that the shard map places there.
+    /// The number of partitions that the shard map places on the node.
     pub parts: i64,
 }
 
@@ -29,7 +29,7 @@ SELECT n.id, n.name, n.connstr, n.state::text, n.raft_role::text, n.system_ident
        (SELECT count(*) FROM shardman.parts p WHERE p.node_id = n.id)
 FROM shardman.nodes n ORDER BY n.id";
 
-/// Reads the nodes and tries each of them at the same time.
+/// Reads the list of nodes and probes all of them concurrently.
 pub async fn read(member: &Member) -> anyhow::Result<Vec<Node>> {
     let mut probes = Vec::new();
     for row in member.rows(STATEMENT).await? {
@@ -78,7 +78,7 @@ fn probe(
     }
 }
 
-/// The nodes as a table, with a line for each reason.
+/// Renders the nodes as a table, with the reasons why any are unreachable.
 pub fn render(nodes: &[Node]) -> Table {
     let mut table =
         table(&["id", "name", "state", "raft role", "reachable", "parts", "connection string"]);

@@ -31,7 +31,7 @@ SELECT state::text, term, leader, last_log_index, applied_index,
        coalesce(voters, '{}'), coalesce(learners, '{}')
 FROM shardman.raft_status";
 
-/// Reads and prints it.
+/// Reads and prints the overview.
 pub async fn show(member: &Member, output: Output) -> anyhow::Result<()> {
     let raft = match member.rows(RAFT).await?.first() {
         Some(row) => Some(Raft {

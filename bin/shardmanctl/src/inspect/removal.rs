@@ -1,4 +1,4 @@
-//! Taking a node out of the cluster.
+//! Removing a node from the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use super::member::Member;
 use crate::exit::Refused;
 use crate::output::Output;
 
-/// Between two looks at the job.
+/// The interval at which the job is polled.
 const PAUSE: Duration = Duration::from_millis(300);
 const BOUND: Duration = Duration::from_secs(300);
 

@@ -14,7 +14,7 @@ pub struct Table {
     pub name: String,
     pub distribution_columns: Vec<String>,
     pub num_parts: i32,
-    /// `schema.name` of the table whose partitions these stay with.
+    /// `schema.name` of the table with which this one is colocated.
     pub colocated_with: Option<String>,
     /// Number of partitions by node id.
     pub parts_per_node: BTreeMap<i32, i64>,
@@ -53,7 +53,7 @@ pub async fn read(member: &Member) -> anyhow::Result<Vec<Table>> {
     Ok(tables)
 }
 
-/// The tables for people.
+/// Renders the tables as human-readable text.
 pub fn render(tables: &[Table]) -> String {
     if tables.is_empty() {
         return "no sharded tables".to_owned();

@@ -50,7 +50,7 @@ pub async fn verify(
     Ok(())
 }
 
-/// The differences, each repair after those that it is for.
+/// Renders the differences, with each repair after the differences that it fixes.
 fn render(findings: &[Finding]) -> String {
     if findings.is_empty() {
         return "no differences".to_owned();

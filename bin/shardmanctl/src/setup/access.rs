@@ -13,17 +13,17 @@ pub struct Rule {
     pub method: String,
 }
 
-/// Whom to let in.
+/// The logins that pg_hba.conf must allow.
 pub struct Access<'a> {
     pub database: &'a str,
-    /// Only with TLS.
+    /// Whether logins require TLS.
     pub is_encrypted: bool,
     /// An administrator's role, and the addresses that it may come from.
     pub admitted: Option<(&'a str, &'a str)>,
 }
 
 impl Access<'_> {
-    /// The lines that do it.
+    /// The lines of pg_hba.conf that allow these logins.
     pub fn lines(&self) -> Vec<String> {
         let kind = if self.is_encrypted { "hostssl" } else { "host" };
         let line = |database: &str, user: &str, from: &str| {
@@ -34,8 +34,8 @@ impl Access<'_> {
         lines
     }
 
-    /// The lines of our block: what it has for others stays, and the node role's is left out where
-    /// somebody else has written one.
+    /// The new lines of our block. Its lines for other roles are kept, and the node role's is omitted if the
+    /// administrator has written one.
     pub fn merged_with(&self, ours: &str, rules: &[Rule]) -> String {
         let is_of_nodes = |line: &&str| line.contains(NODE_ROLE);
         let is_given = self.is_given_by(rules) && !ours.lines().any(|line| is_of_nodes(&line));
@@ -51,8 +51,7 @@ impl Access<'_> {
         lines.into_iter().map(|line| line + "\n").collect()
     }
 
-    /// Whether the node role is let in by a rule that somebody has written for it, before any
-    /// other could.
+    /// Whether the first rule that matches the node role names it explicitly and admits it.
     pub fn is_given_by(&self, rules: &[Rule]) -> bool {
         let any = |names: &[String], name: &str| names.iter().any(|it| it == "all" || it == name);
         let first = rules.iter().find(|rule| {

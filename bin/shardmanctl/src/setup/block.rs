@@ -2,14 +2,14 @@
 
 const BEGIN: &str = "# BEGIN shardmanctl: written anew by shardmanctl init and join\n";
 const END: &str = "# END shardmanctl\n";
-/// What both marks begin with: their ends may change with versions.
+/// The prefix by which a mark is recognised; the rest of its line may change between versions.
 const BEGINS: &str = "# BEGIN shardmanctl";
 
-/// A file's text in parts: before our block, in it, behind it.
+/// Splits a file's text into the parts before, in and after our block.
 fn split(text: &str) -> (&str, &str, &str) {
     let Some(begin) = text.find(BEGINS) else { return (text, "", "") };
     let first = text[begin..].find('\n').map_or(text.len(), |at| begin + at + 1);
-    // Without its end it is only the mark: what follows may be somebody else's.
+    // Without an end mark the block is empty: what follows may be somebody else's.
     let Some(length) = text[first..].find(END.trim_end()) else {
         return (&text[..begin], "", &text[first..]);
     };
@@ -23,7 +23,7 @@ pub fn content(text: &str) -> &str {
     split(text).1
 }
 
-/// The text with our block at its end, where it counts more than what comes before.
+/// Puts our block at the end of `text`, where it overrides earlier settings.
 pub fn at_end(text: &str, lines: &str) -> String {
     let (before, _, behind) = split(text);
     let mut rest = format!("{before}{behind}");
@@ -33,7 +33,7 @@ pub fn at_end(text: &str, lines: &str) -> String {
     format!("{rest}{BEGIN}{lines}{END}")
 }
 
-/// The text with our block at its begin, where rules count that others could contradict.
+/// Puts our block at the beginning of `text`, where its rules take precedence over others.
 pub fn at_begin(text: &str, lines: &str) -> String {
     let (before, _, behind) = split(text);
     format!("{BEGIN}{lines}{END}{before}{behind}")

@@ -1,4 +1,4 @@
-//! A server's certificate: kept, issued, or somebody else's matter.
+//! Decides whether a server's certificate is kept, issued, or left to the administrator.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use super::settings::{Needed, Suffices};
 use crate::certificates::{Authority, Certificate, Issued, ROOT, ROOT_KEY, SERVER, SERVER_KEY};
 use crate::exit::Refused;
 
-/// With TLS, in a cluster with this authority.
+/// The TLS setup of a cluster, given by its certificate authority.
 pub struct Encryption {
     pub authority: Authority,
 }
@@ -23,7 +23,7 @@ pub struct Step {
 }
 
 impl Encryption {
-    /// Looks at what the server has.
+    /// Examines the server's authority and certificate, and returns what has to be written.
     pub async fn next(&self, server: &Server, host: &str) -> anyhow::Result<Step> {
         let present = match Authority::read(&server.pgdata)? {
             Some(present) if present == self.authority => None,
@@ -39,7 +39,7 @@ impl Encryption {
         Ok(Step { authority: present, issued, places: [SERVER, SERVER_KEY].map(str::to_owned) })
     }
 
-    /// Whether other nodes accept a certificate for this host. Refused if it is not ours to replace.
+    /// Whether other nodes accept the certificate for `host`. Fails if they do not and it is not ours to replace.
     fn accepts(&self, path: &Path, host: &str) -> anyhow::Result<bool> {
         if !path.exists() {
             return Ok(false);
@@ -48,7 +48,7 @@ impl Encryption {
         if found.is_issued_by(self.authority.own())? {
             return Ok(found.names(host) && !found.ends_soon());
         }
-        // As Debian makes one for each machine: nobody verifies it.
+        // Debian creates a self-signed certificate for each machine; nobody verifies it.
         if found.is_self_signed {
             return Ok(false);
         }
@@ -76,7 +76,7 @@ impl Step {
         self.authority.is_some() || self.issued.is_some()
     }
 
-    /// What the server has to be set to.
+    /// The TLS settings that the server needs.
     pub fn settings(&self) -> Vec<Needed> {
         let names = ["ssl", "ssl_cert_file", "ssl_key_file"];
         let values = ["on", &self.places[0], &self.places[1]];
@@ -89,7 +89,7 @@ impl Step {
         settings.map(needed).collect()
     }
 
-    /// The files, and what they are.
+    /// The files to be written, each with a description.
     pub fn files(&self, server: &Server, host: &str) -> Vec<(PathBuf, String)> {
         let mut files = Vec::new();
         let mut add = |name: &str, what: String| files.push((server.pgdata.join(name), what));
@@ -107,7 +107,7 @@ impl Step {
         files
     }
 
-    /// Writes them.
+    /// Writes the authority and the certificate, where needed.
     pub fn write(&self, server: &Server) -> anyhow::Result<()> {
         if let Some(authority) = &self.authority {
             authority.write(&server.pgdata)?;
@@ -120,8 +120,8 @@ impl Step {
     }
 }
 
-/// A file as PostgreSQL finds it.
+/// Resolves the path of a certificate file as PostgreSQL does.
 pub fn absolute(pgdata: &Path, named: &str) -> PathBuf {
-    // An absolute one replaces the folder.
+    // An absolute path replaces `pgdata`.
     pgdata.join(if named.is_empty() { SERVER } else { named })
 }

@@ -1,4 +1,4 @@
-//! The PostgreSQL server of this machine: what it says of itself, and its files.
+//! The PostgreSQL server of this machine: its state, its settings and its files.
 
 use std::fs;
 use std::io::Write;
@@ -16,17 +16,17 @@ use super::settings::Present;
 use crate::connect;
 use crate::exit::Refused;
 
-/// For logging in, and for a change of the files to be read.
+/// The timeout for logging in, and for a reload of the configuration.
 const BOUND: Duration = Duration::from_secs(10);
-/// For a restart.
+/// The timeout for a restart.
 const UP_WITHIN: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Where Debian and PostgreSQL itself put sockets.
 const SOCKETS: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
-/// Works as the account that runs PostgreSQL from now on, if root does. What root starts later is
-/// started as root.
+/// Switches to the account that runs PostgreSQL, if the caller is root. Root's own commands are still run as root
+/// later.
 pub fn become_postgres() -> anyhow::Result<()> {
     if !Uid::effective().is_root() {
         return Ok(());
@@ -67,7 +67,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Logs in.
+    /// Connects to the server.
     pub async fn open(config: &Config) -> anyhow::Result<Self> {
         let client = connect::open(config, BOUND).await?;
         let sql = "SELECT current_setting('is_superuser') = 'on', pg_is_in_recovery(),
@@ -106,30 +106,30 @@ impl Server {
         one(&self.client, sql).await
     }
 
-    /// Runs what returns nothing.
+    /// Runs statements that return no rows.
     pub async fn run(&self, sql: &str) -> anyhow::Result<()> {
         let done = self.client.batch_execute(sql).await;
         done.map_err(|error| anyhow::anyhow!("{}", connect::describe(&error)))
     }
 
-    /// Calls a function that takes a text, and as long as it takes.
+    /// Calls a function with one text argument, without a timeout.
     pub async fn call(&self, sql: &str, argument: &str) -> anyhow::Result<Row> {
         let row = self.client.query_one(sql, &[&argument]).await;
         row.map_err(|error| anyhow::anyhow!("{}", connect::describe(&error)))
     }
 
-    /// Its id, if it is a member of a cluster.
+    /// The server's node id, if it is a member of a cluster.
     pub async fn node_id(&self) -> anyhow::Result<Option<i32>> {
         Ok(self.one("SELECT shardman.my_id()").await?.try_get(0)?)
     }
 
-    /// The same, if it has all that a node needs.
+    /// The server's node id, if it has finished joining.
     pub async fn active_id(&self) -> anyhow::Result<Option<i32>> {
         let sql = "SELECT (SELECT id FROM shardman.nodes WHERE id = shardman.my_id() AND state <> 'joining')";
         Ok(self.one(sql).await?.try_get(0)?)
     }
 
-    /// Where other nodes reach it.
+    /// The host at which other nodes reach the server.
     pub async fn host(&self) -> anyhow::Result<Option<String>> {
         let sql = "SELECT (SELECT connstr FROM shardman.nodes WHERE id = shardman.my_id())";
         let connstr: Option<String> = self.one(sql).await?.try_get(0)?;
@@ -137,14 +137,14 @@ impl Server {
         Ok(host.transpose().map_err(anyhow::Error::msg)?.flatten())
     }
 
-    /// What the server runs with.
+    /// The current value of the setting `name`.
     pub async fn running(&self, name: &str) -> anyhow::Result<String> {
         let sql = "SELECT coalesce(current_setting($1, true), '')";
         Ok(self.call(sql, name).await?.try_get(0)?)
     }
 
-    /// What it will run with after a restart: the last line of all files counts, and what was
-    /// given at its start more than they.
+    /// The value that the setting `name` will have after a restart. The last assignment in the files applies, unless an
+    /// option given at the server's start overrides it.
     pub async fn after_restart(&self, name: &str) -> anyhow::Result<Present> {
         let sql = "SELECT f.setting, f.sourcefile, f.sourceline, s.boot_val, s.setting, s.source, s.unit IS NOT NULL
                    FROM (SELECT 1) AS one LEFT JOIN pg_settings AS s ON s.name = $1
@@ -182,7 +182,7 @@ impl Server {
         rows.into_iter().map(rule).collect()
     }
 
-    /// Has the server read its files, and waits until new sessions go by them.
+    /// Reloads the server's configuration, and waits until new sessions use it.
     pub async fn reload(&self) -> anyhow::Result<()> {
         let before = "SELECT clock_timestamp()::text";
         let before: String = self.one(before).await?.try_get(0)?;
@@ -201,7 +201,7 @@ impl Server {
         }
     }
 
-    /// Restarts it by the administrator's command.
+    /// Restarts the server with the administrator's command.
     pub async fn restart(self, command: &str) -> anyhow::Result<Self> {
         let started = "SELECT pg_postmaster_start_time()::text";
         let before: String = self.one(started).await?.try_get(0)?;
@@ -260,10 +260,10 @@ pub fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))
 }
 
-/// Replaces a file, which keeps its mode: whole, or not at all.
+/// Replaces a file atomically, keeping its mode.
 pub fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let replace = || {
-        // What a link points to, not the link.
+        // Replace the target of a symbolic link, not the link.
         let path = fs::canonicalize(path)?;
         let new = PathBuf::from(format!("{}.shardmanctl", path.display()));
         let mut file = fs::File::create(&new)?;

@@ -1,7 +1,7 @@
 //! `shardmanctl init`, `join` and `certificate`: real servers become nodes.
 //!
-//! [`prepare()`] brings a server's settings, access rules and certificate to what a node needs. What
-//! there is already is left as it is, so each command goes on where the last call of it has ended.
+//! [`prepare()`] brings a server's settings, access rules and certificate to what a node needs. Whatever is in place
+//! already is left alone, so each command resumes where its last run ended.
 
 mod access;
 mod block;
@@ -28,7 +28,7 @@ use local::Server;
 use newcomer::Sponsor;
 use prepare::{Aim, prepare};
 
-/// What came of it.
+/// The node that a command has set up.
 #[derive(Serialize)]
 struct Node {
     node_id: i32,
@@ -138,14 +138,14 @@ fn verifies(sslmode: Option<&str>) -> bool {
     sslmode.is_some_and(|mode| mode.starts_with("verify"))
 }
 
-/// How other nodes reach this one.
+/// The connection string by which other nodes reach this one.
 fn address(setup: &SetupArguments, server: &Server, sslmode: Option<&str>) -> String {
     let port = setup.port.unwrap_or(server.port);
     let mode = sslmode.map(|mode| format!(" sslmode={}", quoted(mode))).unwrap_or_default();
     format!("host={} port={port} dbname={}{mode}", quoted(&setup.host), quoted(&server.database))
 }
 
-/// For ALTER SYSTEM, where each item of a list is a value.
+/// Quotes each item of a list separately, as ALTER SYSTEM requires.
 fn quoted_list(value: &str) -> String {
     let items: Vec<_> = value.split(", ").map(literal).collect();
     items.join(", ")

@@ -18,13 +18,13 @@ use crate::cli::SetupArguments;
 use crate::exit::Refused;
 use crate::inspect::Member;
 
-/// For logging in to the cluster's node.
+/// The timeout for logging in to the cluster's node.
 const BOUND: Duration = Duration::from_secs(10);
 
 const ROLE: &str = "shardman_node";
 
-/// Has the password prove whom we talk to, where nobody has said what else does: the cluster's authority
-/// is learned through this connection. Bound to the server's certificate, it lets nobody in between.
+/// Authenticates the server by the password, unless the user has chosen another way: the cluster's authority is fetched
+/// through this connection. Channel binding to the server's certificate excludes a man in the middle.
 pub fn trust_by_password(config: &mut Config) {
     let is_local = config.get_hosts().iter().all(|host| matches!(host, Host::Unix(_)));
     if config.tls.mode.is_none() && config.get_password().is_some() && !is_local {
@@ -33,13 +33,13 @@ pub fn trust_by_password(config: &mut Config) {
     }
 }
 
-/// The node of the cluster that was named.
+/// The member of the cluster through which the server joins.
 pub struct Sponsor {
     member: Member,
 }
 
 impl Sponsor {
-    /// Logs in.
+    /// Connects to the member.
     pub async fn open(config: &Config) -> anyhow::Result<Self> {
         let member = Member::open(config.clone(), BOUND).await.map_err(|error| {
             let is_plain = format!("{error:#}").contains("TLS");
@@ -57,7 +57,7 @@ impl Sponsor {
         Ok(Sponsor { member })
     }
 
-    /// What the cluster is to carry, with one more node than it has.
+    /// The load for which to size the cluster, counting the joining node.
     pub async fn load(&self, setup: &SetupArguments) -> anyhow::Result<Load> {
         let sql =
             "SELECT (SELECT count(*) FROM shardman.nodes), (SELECT count(*) FROM shardman.logs)";
@@ -66,14 +66,14 @@ impl Sponsor {
         Ok(Load { nodes: setup.nodes.max(count(0)? + 1), clients: setup.clients, logs: count(1)? })
     }
 
-    /// How nodes reach each other, if their addresses say it.
+    /// The `sslmode` between nodes, if their addresses specify one.
     pub async fn sslmode(&self) -> anyhow::Result<Option<String>> {
         let sql = "SELECT connstr FROM shardman.nodes WHERE id = shardman.my_id()";
         let connstr: String = self.member.one(sql).await?.try_get(0)?;
         conninfo::value(&connstr, "sslmode").map_err(anyhow::Error::msg)
     }
 
-    /// What certifies servers of the cluster.
+    /// Fetches the cluster's certificate authority.
     pub async fn authority(&self) -> anyhow::Result<Authority> {
         let file = |name: &str| format!("pg_read_file('{name}', 0, 1000000, true)");
         let (certificate, key) =
@@ -113,7 +113,7 @@ impl Sponsor {
         let mut random = [0; 32];
         getrandom::fill(&mut random).context("could not draw a password")?;
         let password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-        // Nobody sees the password itself: what the server gets verifies it.
+        // Send only the SCRAM verifier, so that the statement does not reveal the password.
         let verifier = scram_sha_256(password.as_bytes());
         server.run(&format!("ALTER ROLE {ROLE} PASSWORD '{verifier}'")).await?;
         let brought = self.add(&format!("{connstr} user={ROLE} password={password}")).await;

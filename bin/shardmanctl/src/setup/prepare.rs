@@ -1,5 +1,5 @@
-//! From a server as it was installed to one that can be a node: what its files lack is shown, written
-//! after a yes, and in force after a restart.
+//! Prepares a newly installed server to be a node. What its files lack is shown, written after confirmation, and takes
+//! effect after a restart.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _, stderr, stdin};
@@ -21,11 +21,11 @@ use crate::programs;
 pub struct Aim<'a> {
     pub arguments: &'a SetupArguments,
     pub load: Load,
-    /// None for a cluster without TLS.
+    /// The TLS setup; `None` for a cluster without TLS.
     pub encryption: Option<Encryption>,
 }
 
-/// What is to be written.
+/// The changes to be written to the server's files.
 #[derive(Default)]
 struct Changes {
     settings: Option<String>,
@@ -33,7 +33,7 @@ struct Changes {
     certificate: Option<Step>,
 }
 
-/// Returns the server when it runs as a node needs it.
+/// Configures the server, and returns it once it runs with everything that a node needs.
 pub async fn prepare(mut server: Server, aim: Aim<'_>) -> anyhow::Result<Server> {
     let step = match &aim.encryption {
         Some(encryption) => Some(encryption.next(&server, &aim.arguments.host).await?),
@@ -85,7 +85,7 @@ async fn missing_settings(server: &Server, wanted: &[Needed]) -> anyhow::Result<
         let present = server.after_restart(setting.name).await?;
         let prefix = format!("{} = ", setting.name);
         if setting.is_met_by(&present.value) {
-            // Ours stay as they are.
+            // Lines that our block has already are kept.
             let own = ours.lines().find(|line| line.starts_with(&prefix));
             own.iter().for_each(|own| lines.extend([*own, "\n"]));
             continue;
@@ -99,7 +99,7 @@ async fn missing_settings(server: &Server, wanted: &[Needed]) -> anyhow::Result<
                 setting.name,
                 quoted_list(&value)
             )),
-            // Only options have no line.
+            // Only start-up options have no line number.
             Some((options, 0)) => overridden.push(format!(
                 "{options} set {} to '{}' and win; it has to be '{value}'",
                 setting.name, present.value
@@ -162,7 +162,7 @@ impl Changes {
     }
 
     fn write(&self, server: &Server) -> anyhow::Result<()> {
-        // First: without it no server starts that is to use it.
+        // Write the certificate first: a server that is configured to use it does not start without it.
         if let Some(step) = &self.certificate {
             step.write(server)?;
         }
@@ -178,7 +178,7 @@ impl Changes {
     }
 }
 
-/// Shows what is to be written and asks.
+/// Shows what is to be written and asks for confirmation.
 fn consent(text: &str, is_given: bool) -> anyhow::Result<()> {
     eprint!("To be written:\n{text}");
     if is_given {
@@ -197,7 +197,7 @@ fn consent(text: &str, is_given: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The settings of a server that there is nothing known of.
+/// The settings to print for a server whose configuration is unknown.
 pub fn printed(load: Load, host: &str, database: &str, is_encrypted: bool) -> Vec<Needed> {
     let mut wanted = needed(load, host, database);
     if is_encrypted {

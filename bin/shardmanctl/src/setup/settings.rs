@@ -1,4 +1,4 @@
-//! What a node's server has to be set to, and what of that its files lack. No I/O here.
+//! The settings that a node needs, and which of them a server's files lack. No I/O here.
 
 use cluster::sizing::Load;
 
@@ -7,26 +7,26 @@ use cluster::sizing::Load;
 pub struct Needed {
     pub name: &'static str,
     pub value: String,
-    /// What others have set is as good.
+    /// Which existing values are acceptable instead.
     pub suffices: Suffices,
 }
 
-/// Which other values are as good.
+/// Which values besides the wanted one are acceptable for a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suffices {
-    /// Greater numbers.
+    /// Any greater number.
     More,
-    /// Lists that have it among others.
+    /// Any list that includes the value.
     Among,
-    /// None.
+    /// No other value.
     Nothing,
 }
 
-/// Where a value comes from.
+/// The configured value of a setting, and its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Present {
     pub value: String,
-    /// The file and line, if one sets it.
+    /// The file and line that set the value, if any.
     pub place: Option<(String, i32)>,
 }
 
@@ -35,7 +35,7 @@ impl Needed {
         Needed { name, value: value.to_string(), suffices }
     }
 
-    /// Whether a value will do.
+    /// Whether `value` satisfies this requirement.
     pub fn is_met_by(&self, value: &str) -> bool {
         match self.suffices {
             Suffices::More => {
@@ -47,13 +47,13 @@ impl Needed {
         }
     }
 
-    /// The value that keeps what else is there.
+    /// The value to set, which keeps the other items of the present `value` if that is a list.
     pub fn beside(&self, value: &str) -> String {
         match self.suffices {
             Suffices::Among if self.name != "listen_addresses" => {
                 list(value).chain([self.value.as_str()]).collect::<Vec<_>>().join(", ")
             }
-            // Addresses may come after the server has started.
+            // An address may be assigned only after the server has started.
             Suffices::Among => "*".to_owned(),
             _ => self.value.clone(),
         }
@@ -64,13 +64,13 @@ fn list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(|item| item.trim().trim_matches('"')).filter(|item| !item.is_empty())
 }
 
-/// What a node needs that is reached as `host` and lives in `database`.
+/// The settings needed by a node that is reached as `host` and uses `database`.
 pub fn needed(load: Load, host: &str, database: &str) -> Vec<Needed> {
     let mut all = vec![
         Needed::new("shared_preload_libraries", "shardman", Suffices::Among),
         Needed::new("listen_addresses", host, Suffices::Among),
         Needed::new("wal_level", "logical", Suffices::Nothing),
-        // Lets a server that lost its place come back as a standby.
+        // Lets a former primary return as a standby after a failover.
         Needed::new("wal_log_hints", "on", Suffices::Nothing),
     ];
     let sizes = load.sizes();
@@ -81,15 +81,15 @@ pub fn needed(load: Load, host: &str, database: &str) -> Vec<Needed> {
     all
 }
 
-/// The servers that ask which libraries may decode their WAL are to allow the one that sends changes to
-/// replicas.
+/// The setting that lists the libraries which may decode WAL. Where it exists, it must allow the one that sends changes
+/// to replicas.
 pub const OUTPUT_PLUGINS: &str = "output_plugin_libraries";
 
 pub fn output_plugins() -> Needed {
     Needed::new(OUTPUT_PLUGINS, "shardman", Suffices::Among)
 }
 
-/// The same for Patroni's dynamic configuration.
+/// Formats the settings and access rules as Patroni's dynamic configuration.
 pub fn for_patroni(needed: &[Needed], hba: &[String]) -> String {
     let quoted = |value: &str| format!("'{}'", value.replace('\'', "''"));
     let mut text = String::from("postgresql:\n  parameters:\n");
