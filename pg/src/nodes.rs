@@ -180,3 +180,16 @@ pub unsafe extern "C-unwind" fn has_parameter(node: *mut Node, context: *mut c_v
                 || pg_sys::expression_tree_walker(node, Some(has_parameter), context)
         }
 }
+
+/// Allocates a zeroed node.
+///
+/// # Safety
+/// `tag` is that of `T`.
+pub unsafe fn make_node<T>(tag: NodeTag) -> *mut T {
+    // SAFETY: zeroed memory of the node's size; every node begins with its tag.
+    unsafe {
+        let node = pg_sys::palloc0(size_of::<T>());
+        (*node.cast::<Node>()).type_ = tag;
+        node.cast()
+    }
+}

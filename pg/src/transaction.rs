@@ -51,16 +51,16 @@ pub fn next_command() {
 
 /// Defers all deferrable constraints, until the transaction ends or [`check_deferred`] is called.
 pub fn defer_constraints() {
-    set_all(true);
+    set_all_constraints(true);
 }
 
 /// Runs the deferred checks as the current user, and makes all constraints immediate.
 pub fn check_deferred() {
-    set_all(false);
+    set_all_constraints(false);
 }
 
 /// Runs `SET CONSTRAINTS ALL DEFERRED` or `IMMEDIATE` on this server alone.
-pub fn set_all(is_deferred: bool) {
+pub fn set_all_constraints(is_deferred: bool) {
     // SAFETY: guarded, in a transaction that is not aborted; the node stands for SET
     // CONSTRAINTS ALL and lives through the call.
     unsafe {

@@ -16,6 +16,7 @@ mod rpc;
 mod schema_change;
 mod settings;
 mod tables;
+mod timeouts;
 mod transfer;
 mod txn;
 mod workers;

@@ -153,7 +153,7 @@ impl WaitGraph {
     }
 
     /// Keeps the waits that a later round also shows, with the same waiter, blocker and start time.
-    pub fn standing(mut self, later: &WaitGraph) -> WaitGraph {
+    pub fn confirmed_by(mut self, later: &WaitGraph) -> WaitGraph {
         self.edges.retain(|edge| later.edges.contains(edge));
         self
     }

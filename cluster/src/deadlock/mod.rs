@@ -4,7 +4,7 @@
 //! Each node reports its own lock waits ([`NodeReport`]); together they are a
 //! [`WaitGraph`] between transactions, not processes. Reports of several nodes
 //! are never of one instant, so two rounds are taken and only what stands in
-//! both counts ([`WaitGraph::standing`]): every wait of the first round was
+//! both counts ([`WaitGraph::confirmed_by`]): every wait of the first round was
 //! then still going on when the second began, so all of them were at once, and
 //! a cycle of them is a deadlock.
 

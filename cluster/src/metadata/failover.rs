@@ -86,7 +86,7 @@ impl Metadata {
                 false => RemovalObstacle::ActiveWithReplicas,
             });
         }
-        let mut failed = self.nodes.keys().copied().filter(|node| self.needs_takeover(*node));
+        let mut failed = self.nodes.keys().copied().filter(|node| self.needs_failover(*node));
         let source = failed.find(|node| self.in_sync_replica_nodes(*node).contains(&id));
         source.filter(|_| !self.is_given_up(id)).map(RemovalObstacle::FailoverOf)
     }

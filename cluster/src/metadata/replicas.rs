@@ -58,7 +58,7 @@ impl Metadata {
     }
 
     /// Whether the node must fail over to its replicas: it is down and has no standby in sync.
-    pub fn needs_takeover(&self, id: NodeId) -> bool {
+    pub fn needs_failover(&self, id: NodeId) -> bool {
         let is_down = self.node(id).is_some_and(|member| member.state == NodeState::Down);
         is_down && self.is_replaceable(id) && !self.has_standby_in_sync(id)
     }
@@ -85,7 +85,7 @@ impl Metadata {
                 }
             }
             ReplicaCommand::BeginTakeover => {
-                if !self.needs_takeover(id) {
+                if !self.needs_failover(id) {
                     return Err(Refusal::NotInState { id, wanted: NodeState::Down });
                 }
                 self.replica_nodes.entry(id).or_default().are_taking_over = true;
@@ -152,14 +152,14 @@ mod tests {
         let mut metadata = cluster();
         tell(&mut metadata, note(10, 2, &[2, 3]));
         assert_eq!(tell(&mut metadata, note(10, 1, &[])), Outcome::Applied, "it comes late");
-        assert!(metadata.is_replaceable(NODE) && !metadata.needs_takeover(NODE));
+        assert!(metadata.is_replaceable(NODE) && !metadata.needs_failover(NODE));
         let active = Refusal::NotInState { id: NODE, wanted: NodeState::Down };
         assert_eq!(
             tell(&mut metadata, ReplicaCommand::BeginTakeover),
             Outcome::Refused(active.clone())
         );
         metadata.apply(MetadataCommand::MarkDown { node: NODE });
-        assert!(metadata.needs_takeover(NODE));
+        assert!(metadata.needs_failover(NODE));
         for _ in 0..2 {
             assert_eq!(tell(&mut metadata, ReplicaCommand::BeginTakeover), Outcome::Applied);
         }

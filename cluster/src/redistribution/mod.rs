@@ -4,7 +4,7 @@
 //! takes the current one's place.
 
 mod changes;
-mod locally;
+mod local_copy;
 mod replicas;
 mod views;
 
@@ -18,9 +18,9 @@ use crate::sharding::{NOT_VALID, SequenceDefinition, TableDefinition};
 use crate::sql_text::{Piece, pieces};
 
 pub use changes::{Changes, name_of_changes, table_of_changes, watch, watching_function};
-pub use locally::copy_locally;
+pub use local_copy::copy_locally;
 pub use replicas::ReplicaWait;
-pub use views::take_views_along;
+pub use views::redirect_views;
 
 /// Where the new tables are until they take the places of the current ones.
 const SCHEMA: &str = "shardman_new_";
@@ -51,14 +51,14 @@ pub fn is_close(took: Duration, before: Option<Duration>) -> bool {
 
 /// Adds NOT VALID to a statement that creates a foreign key which the rows are known to satisfy. Other statements are
 /// unchanged.
-pub fn without_a_look(statement: &str) -> String {
+pub fn without_validation(statement: &str) -> String {
     let is_key = statement.starts_with("ALTER TABLE ") && !statement.ends_with(NOT_VALID);
     format!("{statement}{}", if is_key { NOT_VALID } else { "" })
 }
 
 /// The statements that rebuild a table, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remaking {
+pub struct RebuildPlan {
     /// Lets the owner read all rows.
     pub open: Vec<String>,
     /// Makes the new table.
@@ -96,12 +96,12 @@ pub enum Wanted {
 }
 
 /// Builds the statements that rebuild a table in `schema`. `unused` returns a value that a sequence has not given out.
-pub fn remake<E>(
+pub fn plan_rebuild<E>(
     present: &TableDefinition,
     wanted: Wanted,
     schema: &str,
     mut unused: impl FnMut(&SequenceDefinition) -> Result<i64, E>,
-) -> Result<Remaking, E> {
+) -> Result<RebuildPlan, E> {
     let (options, is_managed) = match &wanted {
         Wanted::Managed(options) => (options.clone(), true),
         // Explicit, because new tables may be distributed by default.
@@ -132,7 +132,7 @@ pub fn remake<E>(
         }
     }
     let columns = present.stored_columns();
-    let mut remaking = Remaking {
+    let mut remaking = RebuildPlan {
         create: made.parent_statements(),
         copy: match columns.is_empty() {
             true => format!("INSERT INTO {} SELECT FROM {table}", new.qualified_name()),
@@ -142,7 +142,7 @@ pub fn remake<E>(
             ),
         },
         indexes: present.indexes.iter().map(|it| index_of(it, &new.qualified_name())).collect(),
-        ..Remaking::default()
+        ..RebuildPlan::default()
     };
     // Before the rows: storage and compression apply only to rows that come later, and replicas
     // could not follow such a change in the transaction that writes the last rows.
@@ -367,7 +367,7 @@ mod tests {
     #[test]
     fn the_new_table_is_made_beside_the_present_one() {
         let wanted = Wanted::Managed(vec!["distributed_by = 'b'".to_owned()]);
-        let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
+        let Ok::<_, Infallible>(made) = plan_rebuild(&table(), wanted, "new", |_| Ok(7));
         assert_eq!(made.open, ["ALTER TABLE \"s\".\"t\" NO FORCE ROW LEVEL SECURITY"]);
         assert_eq!(made.create.len(), 1);
         assert!(made.create[0].starts_with("CREATE TABLE \"new\".\"t\" (\"a\" bigint GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME \"new\".\"t_a_seq\""));
@@ -380,7 +380,7 @@ mod tests {
     #[test]
     fn sequences_go_on_where_they_are() {
         let wanted = Wanted::Managed(Vec::new());
-        let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
+        let Ok::<_, Infallible>(made) = plan_rebuild(&table(), wanted, "new", |_| Ok(7));
         assert_eq!(made.release, ["ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY NONE"]);
         assert_eq!(made.replace, "ALTER TABLE \"new\".\"t\" SET SCHEMA \"s\"");
         assert_eq!(made.sequences, ["ALTER SEQUENCE \"s\".\"t_b_seq\" OWNED BY \"s\".\"t\".\"b\""]);
@@ -404,7 +404,7 @@ mod tests {
     fn an_ordinary_table_gets_a_sequence_of_its_own_unless_others_use_the_present_one() {
         let remake_with = |shared_sequences| {
             let wanted = Wanted::Ordinary { owner: "o".into(), shared_sequences };
-            let Ok::<_, Infallible>(made) = remake(&table(), wanted, "new", |_| Ok(7));
+            let Ok::<_, Infallible>(made) = plan_rebuild(&table(), wanted, "new", |_| Ok(7));
             made
         };
         let alone = remake_with(vec![]);
@@ -426,7 +426,8 @@ mod tests {
     fn columns_get_their_settings_before_the_rows_come() {
         let setting = r#"ALTER TABLE "a . b"."c ""d" ALTER COLUMN b SET STORAGE MAIN"#;
         let table = TableDefinition { column_settings: vec![setting.into()], ..table() };
-        let Ok::<_, Infallible>(made) = remake(&table, Wanted::Managed(vec![]), "new", |_| Ok(7));
+        let Ok::<_, Infallible>(made) =
+            plan_rebuild(&table, Wanted::Managed(vec![]), "new", |_| Ok(7));
         assert_eq!(made.create[1..], [r#"ALTER TABLE "new"."t" ALTER COLUMN b SET STORAGE MAIN"#]);
     }
 }

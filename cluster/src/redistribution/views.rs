@@ -5,7 +5,7 @@ use crate::sql_text::literal;
 
 /// Has the views of a node that read a table read the one of the same name in the schema `new`, if that is on the node.
 /// They keep their privileges.
-pub fn take_views_along(schema: &str, table: &str, new: &str) -> String {
+pub fn redirect_views(schema: &str, table: &str, new: &str) -> String {
     // Where the current table is while views are printed: no other text in them looks like it.
     let aside = format!("{new}_old");
     let (schema, table, new) = (literal(schema), literal(table), literal(new));
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn names_are_quoted_twice() {
-        let block = take_views_along("s", "it's", "shardman_new_1");
+        let block = redirect_views("s", "it's", "shardman_new_1");
         assert!(block.starts_with("DO 'DECLARE"), "{block}");
         assert!(block.contains("''it''''s''"), "{block}");
     }

@@ -207,7 +207,7 @@ impl TableDefinition {
 
     /// Makes attachments of checks that are NOT VALID: CREATE TABLE would have them hold for the rows that come.
     /// A partition needs those of its parent before it is attached.
-    pub fn put_off_checks(mut self) -> Self {
+    pub fn defer_checks(mut self) -> Self {
         let (table, is_partition) = (self.qualified_name(), self.attaching.is_some());
         let late = self.constraints.extract_if(.., |it| !is_partition && it.is_unchecked());
         let late = late.map(|it| it.add_statement(&table));

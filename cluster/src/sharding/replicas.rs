@@ -45,7 +45,7 @@ impl Replicated {
 }
 
 /// Chooses the replicas to promote for the partitions of `lost`, each on the node with the fewest partitions.
-pub fn after_loss(all: &[Replicated], lost: NodeId, active: &[NodeId]) -> Vec<Place> {
+pub fn promotions_after_loss(all: &[Replicated], lost: NodeId, active: &[NodeId]) -> Vec<Place> {
     let mut written: BTreeMap<NodeId, usize> =
         active.iter().map(|it| (*it, all.iter().filter(|one| one.node == *it).count())).collect();
     let mut promoted = Vec::new();
@@ -143,7 +143,7 @@ mod tests {
         let mut all: Vec<_> = (0..4).map(|number| replicated(number, 1, &[2, 3], 2)).collect();
         all.push(replicated(4, 1, &[], 1));
         all.push(replicated(5, 2, &[1], 1));
-        let promoted = after_loss(&all, NodeId(1), &nodes(&[2, 3]));
+        let promoted = promotions_after_loss(&all, NodeId(1), &nodes(&[2, 3]));
         let of = |node| promoted.iter().filter(|it| it.destination == NodeId(node)).count();
         assert_eq!((of(2), of(3), promoted.len()), (2, 2, 4));
     }

@@ -12,7 +12,7 @@ pub const SECOND_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long COMMIT waits for a lost node that has replicas. The failover begins after about this time, and needs the
 /// transaction's locks.
-pub const WAIT_BESIDE_REPLICAS: Duration = Duration::from_secs(6);
+pub const LOST_NODE_COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The age at which a prepared participant is in doubt. Less than the timeout: the participant's clock began earlier
 /// than the coordinator's, and checks are only periodic.
@@ -24,7 +24,7 @@ pub const IN_DOUBT_WAIT: Duration = Duration::from_secs(5);
 /// After how long to look at the prepared participants of this node again, given
 /// the age of the oldest; `None` if one of them is in doubt now. Nothing that is
 /// prepared meanwhile can be in doubt by then.
-pub fn next_look(oldest: Option<Duration>) -> Option<Duration> {
+pub fn next_check_after(oldest: Option<Duration>) -> Option<Duration> {
     match oldest {
         None => Some(IN_DOUBT_AFTER),
         Some(age) => IN_DOUBT_AFTER.checked_sub(age).filter(|left| !left.is_zero()),
@@ -38,16 +38,17 @@ mod tests {
     #[test]
     fn no_client_is_answered_before_readers_wait() {
         assert!(
-            IN_DOUBT_AFTER < WAIT_BESIDE_REPLICAS && WAIT_BESIDE_REPLICAS < SECOND_PHASE_TIMEOUT
+            IN_DOUBT_AFTER < LOST_NODE_COMMIT_TIMEOUT
+                && LOST_NODE_COMMIT_TIMEOUT < SECOND_PHASE_TIMEOUT
         );
     }
 
     #[test]
     fn the_next_look_comes_when_the_oldest_may_be_in_doubt() {
         let seconds = Duration::from_secs;
-        assert_eq!(next_look(None), Some(IN_DOUBT_AFTER));
-        assert_eq!(next_look(Some(seconds(2))), Some(IN_DOUBT_AFTER - seconds(2)));
-        assert_eq!(next_look(Some(IN_DOUBT_AFTER)), None);
-        assert_eq!(next_look(Some(seconds(3600))), None);
+        assert_eq!(next_check_after(None), Some(IN_DOUBT_AFTER));
+        assert_eq!(next_check_after(Some(seconds(2))), Some(IN_DOUBT_AFTER - seconds(2)));
+        assert_eq!(next_check_after(Some(IN_DOUBT_AFTER)), None);
+        assert_eq!(next_check_after(Some(seconds(3600))), None);
     }
 }

@@ -19,7 +19,7 @@ pub use gate::{
 };
 pub use gid::{Gid, Incarnation, TransactionName};
 pub use in_doubt::{
-    IN_DOUBT_AFTER, IN_DOUBT_WAIT, SECOND_PHASE_TIMEOUT, WAIT_BESIDE_REPLICAS, next_look,
+    IN_DOUBT_AFTER, IN_DOUBT_WAIT, LOST_NODE_COMMIT_TIMEOUT, SECOND_PHASE_TIMEOUT, next_check_after,
 };
 pub use recovery::{
     CoordinatorRecord, CoordinatorState, LocalOutcome, Verdict, decide, local_outcome,

@@ -20,7 +20,7 @@ impl Listing {
 
     /// Records that a node's followers may lack the end of a part that it does not list. After a failover that part
     /// would be prepared again.
-    pub fn note_unconfirmed(&mut self, node: NodeId) {
+    pub fn record_unconfirmed(&mut self, node: NodeId) {
         self.unconfirmed.insert(node);
     }
 
@@ -71,7 +71,7 @@ mod tests {
         let mut listing = Listing::default();
         listing.note(NodeId(2), []);
         listing.note(NodeId(3), []);
-        listing.note_unconfirmed(NodeId(3));
+        listing.record_unconfirmed(NodeId(3));
         assert!(!listing.settles(transaction(5), &[NodeId(2), NodeId(3)], |_| true));
         assert!(listing.settles(transaction(5), &[NodeId(2)], |_| true));
     }

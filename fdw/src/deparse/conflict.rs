@@ -11,13 +11,12 @@ use std::ptr::null_mut;
 
 use pg::compat;
 use pg::lists::{cells, ints, oids};
-use pg::nodes::has_placeholder;
+use pg::nodes::{has_placeholder, make_node};
 use pg::strings::{bytes_of, name_of, quote_identifier, string_node};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;
 use super::casts::show_casts;
-use super::select::make;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, is_shippable_grouped};
 use crate::types::{TransmissionModes, is_builtin};
@@ -111,7 +110,7 @@ pub unsafe fn conflict_clause(
 ///
 /// # Safety
 /// `plan` belongs to the executor, and `root` is open.
-pub unsafe fn noting_clause(
+pub unsafe fn recording_clause(
     plan: *mut pg_sys::ModifyTable,
     root: pg_sys::Relation,
     alias: Option<&CStr>,
@@ -313,14 +312,14 @@ unsafe fn context(root: pg_sys::Relation) -> *mut pg_sys::List {
                 columns = pg_sys::lappend(columns, string_node(&name).cast());
             }
             let alias = pg_sys::pstrdup(alias.as_ptr());
-            let entry: *mut pg_sys::RangeTblEntry = make(NodeTag::T_RangeTblEntry);
+            let entry: *mut pg_sys::RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
             (*entry).rtekind = pg_sys::RTEKind::RTE_CTE;
             (*entry).ctename = alias;
             (*entry).eref = pg_sys::makeAlias(alias, columns);
             table = pg_sys::lappend(table, entry.cast());
             names = pg_sys::lappend(names, alias.cast());
         }
-        let statement: *mut pg_sys::PlannedStmt = make(NodeTag::T_PlannedStmt);
+        let statement: *mut pg_sys::PlannedStmt = make_node(NodeTag::T_PlannedStmt);
         (*statement).rtable = table;
         pg_sys::deparse_context_for_plan_tree(statement, names)
     }

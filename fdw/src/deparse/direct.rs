@@ -7,12 +7,12 @@ use std::ptr::null_mut;
 
 use pg::attributes::{Attribute, column_type};
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::strings::{bytes_of, quote_identifier};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
 use super::casts::show_casts;
 use super::leaf_schema::at_owner;
-use super::select::make;
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
 
@@ -79,15 +79,15 @@ unsafe fn query(direct: &Direct<'_>) -> *mut pg_sys::Query {
         (*rte).inFromCl = false;
         (*rte).securityQuals = null_mut();
 
-        let reference: *mut pg_sys::RangeTblRef = make(NodeTag::T_RangeTblRef);
+        let reference: *mut pg_sys::RangeTblRef = make_node(NodeTag::T_RangeTblRef);
         (*reference).rtindex = 1;
-        let from: *mut pg_sys::FromExpr = make(NodeTag::T_FromExpr);
+        let from: *mut pg_sys::FromExpr = make_node(NodeTag::T_FromExpr);
         (*from).fromlist = pg_sys::lappend(null_mut(), reference.cast());
         if !direct.conditions.is_null() {
             (*from).quals = pg_sys::make_ands_explicit(direct.conditions).cast();
         }
 
-        let query: *mut pg_sys::Query = make(NodeTag::T_Query);
+        let query: *mut pg_sys::Query = make_node(NodeTag::T_Query);
         (*query).commandType = direct.operation;
         (*query).canSetTag = true;
         (*query).resultRelation = 1;

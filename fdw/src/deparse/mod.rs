@@ -16,7 +16,7 @@ mod select;
 mod statement;
 
 pub use assignments::is_assigned_by_sub_select;
-pub use conflict::{ALIAS, OnConflict, conflict_clause, noting_clause};
+pub use conflict::{ALIAS, OnConflict, conflict_clause, recording_clause};
 pub use direct::{Direct, direct_statement};
 pub use from::{Condition, From, JoinKind};
 pub use leaf_schema::at_owner;

@@ -4,11 +4,11 @@
 use std::ptr::null_mut;
 
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::strings::bytes_of;
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::parameters::Parameters;
-use super::select::make;
 
 /// One item of ORDER BY.
 pub struct SortKey {
@@ -54,7 +54,7 @@ pub(super) unsafe fn add_order(
             if (*found).ressortgroupref == 0 {
                 (*found).ressortgroupref = greatest + 1;
             }
-            let clause: *mut pg_sys::SortGroupClause = make(NodeTag::T_SortGroupClause);
+            let clause: *mut pg_sys::SortGroupClause = make_node(NodeTag::T_SortGroupClause);
             (*clause).tleSortGroupRef = (*found).ressortgroupref;
             (*clause).eqop = key.equality;
             (*clause).sortop = key.operator;

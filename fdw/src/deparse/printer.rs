@@ -10,6 +10,7 @@ use std::ptr::null_mut;
 
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::strings::{bytes_of, string_node};
 use pg::tuples::system_column;
 use pgrx::pg_sys::{self, Node, NodeTag};
@@ -17,7 +18,6 @@ use pgrx::pg_sys::{self, Node, NodeTag};
 use super::Parameters;
 use super::casts::show_casts;
 use super::from::{Condition, From};
-use super::select::make;
 use crate::placement::{Placement, RemoteRelation};
 
 /// A relation of the remote query.
@@ -70,7 +70,7 @@ impl<'a> Printer<'a> {
                 names = pg_sys::lappend(names, alias.cast());
                 relations.push(named);
             }
-            let statement: *mut pg_sys::PlannedStmt = make(NodeTag::T_PlannedStmt);
+            let statement: *mut pg_sys::PlannedStmt = make_node(NodeTag::T_PlannedStmt);
             (*statement).rtable = table;
             let context = pg_sys::deparse_context_for_plan_tree(statement, names);
             let has_aliases = relations.len() > 1;
@@ -285,7 +285,7 @@ unsafe fn entry(
             columns = pg_sys::lappend(columns, string_node(&name).cast());
         }
         columns = pg_sys::lappend(columns, string_node(b"ctid").cast());
-        let entry: *mut pg_sys::RangeTblEntry = make(NodeTag::T_RangeTblEntry);
+        let entry: *mut pg_sys::RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = pg_sys::RTEKind::RTE_CTE;
         (*entry).ctename = alias;
         (*entry).eref = pg_sys::makeAlias(alias, columns);

@@ -8,6 +8,7 @@ use std::ptr::null_mut;
 
 use pg::attributes::{Attribute, column_type};
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::strings::{bytes_of, quote_identifier};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
@@ -86,15 +87,6 @@ pub unsafe fn select_statement(select: &Select<'_>, parameters: &mut Parameters)
     }
 }
 
-pub(super) unsafe fn make<T>(tag: NodeTag) -> *mut T {
-    // SAFETY: zeroed memory of the node's size; every node begins with its tag.
-    unsafe {
-        let node = pg_sys::palloc0(size_of::<T>());
-        (*node.cast::<Node>()).type_ = tag;
-        node.cast()
-    }
-}
-
 /// A range table entry of a plan as one that prints as the bare relation.
 ///
 /// # Safety
@@ -119,15 +111,15 @@ unsafe fn query(select: &Select<'_>, quals: *mut pg_sys::List) -> *mut pg_sys::Q
     // SAFETY: nodes made here, and a copy of a valid range table entry.
     unsafe {
         let rte = leaf_entry(select.rte);
-        let reference: *mut pg_sys::RangeTblRef = make(NodeTag::T_RangeTblRef);
+        let reference: *mut pg_sys::RangeTblRef = make_node(NodeTag::T_RangeTblRef);
         (*reference).rtindex = 1;
-        let from: *mut pg_sys::FromExpr = make(NodeTag::T_FromExpr);
+        let from: *mut pg_sys::FromExpr = make_node(NodeTag::T_FromExpr);
         (*from).fromlist = pg_sys::lappend(null_mut(), reference.cast());
         if !quals.is_null() {
             (*from).quals = pg_sys::make_ands_explicit(quals).cast();
         }
 
-        let query: *mut pg_sys::Query = make(NodeTag::T_Query);
+        let query: *mut pg_sys::Query = make_node(NodeTag::T_Query);
         (*query).commandType = pg_sys::CmdType::CMD_SELECT;
         (*query).canSetTag = true;
         (*query).rtable = pg_sys::lappend(null_mut(), rte.cast());
@@ -138,7 +130,7 @@ unsafe fn query(select: &Select<'_>, quals: *mut pg_sys::List) -> *mut pg_sys::Q
             (*query).targetList = pg_sys::lappend((*query).targetList, entry.cast());
         }
         if let Some(lock) = select.lock {
-            let mark: *mut pg_sys::RowMarkClause = make(NodeTag::T_RowMarkClause);
+            let mark: *mut pg_sys::RowMarkClause = make_node(NodeTag::T_RowMarkClause);
             (*mark).rti = 1;
             (*mark).strength = lock.strength;
             (*mark).waitPolicy = lock.wait;

@@ -7,11 +7,12 @@ use pg::callback;
 use pg::compat::raw;
 use pgrx::pg_sys::{self, EState, List, ModifyTableState, ResultRelInfo, TupleTableSlot};
 
-use super::looking_again::recheck_row;
+use super::recheck::recheck_row;
 use super::state::ModifyState;
 use super::update::Done;
 use super::{
-    buffer, insert as inserting, moving, reported, resolving, transition, update as updating,
+    buffer, conflict_resolver, insert as inserting, reported, row_movement, transition,
+    update as updating,
 };
 use crate::row_triggers;
 
@@ -66,7 +67,7 @@ pub unsafe extern "C-unwind" fn insert(
     // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let row = insert_row(estate, info, slot);
-        reported::take_up_reports(estate);
+        reported::process_reports(estate);
         row
     }
 }
@@ -93,7 +94,7 @@ unsafe fn insert_row(
                 }
                 row
             }
-            inserting::Done::Conflicting => resolving::resolve(estate, info, slot),
+            inserting::Done::Conflicting => conflict_resolver::resolve(estate, info, slot),
         }
     }
 }
@@ -115,7 +116,7 @@ pub unsafe extern "C-unwind" fn batch_insert(
         }
         let inserted = callback(|| inserting::batch(info, slots, *count as usize));
         *count = inserted as i32;
-        reported::take_up_reports(estate);
+        reported::process_reports(estate);
     }
     slots
 }
@@ -136,7 +137,7 @@ pub unsafe extern "C-unwind" fn update(
     // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let row = update_row(estate, info, slot, plan_slot);
-        reported::take_up_reports(estate);
+        reported::process_reports(estate);
         row
     }
 }
@@ -154,7 +155,7 @@ unsafe fn update_row(
         let operation = pg_sys::CmdType::CMD_UPDATE;
         row_triggers::begin_row(info, operation);
         let transition = callback(|| updating::collected_in(info));
-        if !moving::fire_before_delete(estate, info, slot, plan_slot) {
+        if !row_movement::fire_before_delete(estate, info, slot, plan_slot) {
             return null_mut();
         }
         loop {
@@ -162,14 +163,14 @@ unsafe fn update_row(
             match callback(|| updating::change_one(info, slot, old)) {
                 Done::Row(row) => {
                     if !row.is_null() && !transition.is_null() {
-                        let mut old = moving::old_row(info, plan_slot);
+                        let mut old = row_movement::old_row(info, plan_slot);
                         let old = old.as_mut().map_or(null_mut(), |row| &raw mut *row);
                         transition::collect(transition, operation, estate, info, old, row);
                     }
                     return row;
                 }
                 Done::InOtherRange => {
-                    let mut read = moving::old_row(info, plan_slot);
+                    let mut read = row_movement::old_row(info, plan_slot);
                     let old = match old == plan_slot {
                         true => read.as_mut().map_or(null_mut(), |row| &raw mut *row),
                         false => {
@@ -177,17 +178,17 @@ unsafe fn update_row(
                         }
                     };
                     transition::collect(transition, operation, estate, info, old, slot);
-                    moving::fire_after_delete(estate, info, old);
+                    row_movement::fire_after_delete(estate, info, old);
                     raw::ExecARInsertTriggers(estate, info, slot, null_mut(), null_mut());
                     return slot;
                 }
                 Done::MovedOut => {
-                    let mut old = moving::old_row(info, plan_slot);
+                    let mut old = row_movement::old_row(info, plan_slot);
                     let old = old.as_mut().map_or(null_mut(), |row| &raw mut *row);
                     transition::collect(transition, operation, estate, info, old, null_mut());
-                    moving::fire_after_delete(estate, info, old);
-                    let node = callback(|| moving::node_of(info));
-                    let is_there = moving::insert(node, info, slot);
+                    row_movement::fire_after_delete(estate, info, old);
+                    let node = callback(|| row_movement::node_of(info));
+                    let is_there = row_movement::insert(node, info, slot);
                     return if is_there { slot } else { null_mut() };
                 }
                 // The newest version is locked, so a remote trigger has skipped the update.
@@ -211,7 +212,7 @@ pub unsafe extern "C-unwind" fn delete(
     // SAFETY: the executor passes valid pointers; this frame has no destructors.
     unsafe {
         let row = delete_row(estate, info, slot, plan_slot);
-        reported::take_up_reports(estate);
+        reported::process_reports(estate);
         row
     }
 }
@@ -231,7 +232,7 @@ unsafe fn delete_row(
             match callback(|| updating::change_one(info, slot, old)) {
                 Done::Row(row) => {
                     if !row.is_null() && !transition.is_null() {
-                        let mut old = moving::old_row(info, plan_slot);
+                        let mut old = row_movement::old_row(info, plan_slot);
                         let old = old.as_mut().map_or(null_mut(), |row| &raw mut *row);
                         let operation = pg_sys::CmdType::CMD_DELETE;
                         transition::collect(transition, operation, estate, info, old, null_mut());

@@ -10,7 +10,7 @@
 //! id with which the statement began.
 //!
 //! What DO UPDATE says may mean something on this node only (volatile functions, sub-selects, functions that are not
-//! built in, row security), or triggers may fire here. Then the owner locks the conflicting row, and `resolving` does
+//! built in, row security), or triggers may fire here. Then the owner locks the conflicting row, and `conflict_resolver` does
 //! here what PostgreSQL would do next.
 #![allow(unsafe_code)]
 
@@ -22,7 +22,7 @@ use pg::{Error, Report};
 use pgrx::pg_sys;
 
 use super::readers::has_effects;
-use crate::deparse::{OnConflict, Parameters, conflict_clause, noting_clause};
+use crate::deparse::{OnConflict, Parameters, conflict_clause, recording_clause};
 use crate::placement::Placement;
 use crate::row_triggers::alias_of;
 use crate::session;
@@ -104,7 +104,7 @@ pub unsafe fn begin(
                 conflict
             }
             None => Conflict {
-                on: noting_clause(
+                on: recording_clause(
                     plan,
                     relation,
                     fires_triggers.then(|| alias_of((*info).ri_RelationDesc)),

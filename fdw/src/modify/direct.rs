@@ -20,7 +20,7 @@ pub unsafe extern "C-unwind" fn iterate_direct(
             count(node, slot);
             Ok(())
         });
-        reported::take_up_reports((*node).ss.ps.state);
+        reported::process_reports((*node).ss.ps.state);
         slot
     }
 }

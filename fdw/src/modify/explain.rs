@@ -6,8 +6,8 @@ use pg::callback;
 use pgrx::pg_sys::{self, CmdType};
 
 use super::insert::batch_size;
-use super::looking_again::may_have_changed;
 use super::private::ModifyPrivate;
+use super::recheck::may_have_changed;
 use crate::deparse::{OnConflict, delete_statement, insert_statement, update_statement};
 use crate::explain::{integer, node, text};
 use crate::placement::{Placement, RemoteRelation};

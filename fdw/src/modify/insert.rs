@@ -11,9 +11,9 @@ use pgrx::pg_sys::{self, CmdType};
 
 use super::columns::referenced_columns;
 use super::conflict::{self, Conflict};
+use super::conflict_resolver::Resolver;
 use super::private::ModifyPrivate;
 use super::readers::has_readers;
-use super::resolving::Resolver;
 use super::state::{Collector, ModifyState, Shape};
 use super::transition::{self, Transition};
 use crate::placement::Placement;

@@ -1,46 +1,46 @@
 //! INSERT, UPDATE, DELETE, COPY FROM and TRUNCATE of foreign tables.
 
-mod ahead;
 mod buffer;
 mod callbacks;
 mod columns;
 mod conflict;
+mod conflict_resolver;
 mod copy;
-mod deeper;
+mod delegated;
 mod direct;
 mod direct_plan;
 mod explain;
 mod insert;
-mod leaving;
-mod left;
-mod locking;
-mod looking_again;
-mod moving;
+mod pipeline;
 mod plan;
 mod policies;
 mod private;
 mod readers;
+mod recheck;
+mod remote_triggers;
 mod reported;
-mod resolving;
 mod returning;
+mod row_locker;
+mod row_movement;
 mod source;
 mod state;
 mod transition;
+mod trigger_depth;
 mod truncate;
 mod update;
 
-pub use ahead::modified_by_trigger;
 pub use callbacks::{
     batch_insert, batch_size, begin_insert, begin_modify, delete, end_insert, end_modify, insert,
     update,
 };
-pub use deeper::within_trigger;
 pub use direct::iterate_direct;
 pub use direct_plan::plan_direct;
 pub use explain::explain_modify;
-pub use locking::refetch;
+pub use pipeline::modified_by_trigger;
 pub use plan::{add_update_targets, is_updatable, plan_modify};
 pub use readers::{Readers, note_readers_of_copy};
-pub use reported::{take_up_alone, take_up_reports};
+pub use reported::{process_reports, process_reports_now};
+pub use row_locker::refetch;
 pub use transition::{begin_counting, end_counting};
+pub use trigger_depth::within_trigger;
 pub use truncate::truncate;

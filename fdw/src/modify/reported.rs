@@ -1,7 +1,7 @@
 //! The coordinator's side of triggers for rows that another node changes by itself (`row_triggers::report`).
 //!
 //! Changes that the node has made are queued here for the AFTER ROW triggers, as if the wrapper had changed the rows
-//! one by one. Changes that it has delegated, because BEFORE ROW triggers fire here, are applied by [`super::left`].
+//! one by one. Changes that it has delegated, because BEFORE ROW triggers fire here, are applied by [`super::delegated`].
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -17,10 +17,10 @@ use pgrx::pg_sys::{
 };
 use pgrx::{PgMemoryContexts, PgSqlErrorCode};
 
-use super::left::{self, Applied, Writer};
+use super::delegated::{self, Applied, Writer};
 use crate::images::ImageReader;
 use crate::row_triggers;
-use crate::row_triggers::{fire_after, fire_before, install, of_description, parent_of};
+use crate::row_triggers::{fire_after, fire_before, install, parent_of, triggers_in};
 use crate::transport::Changes;
 
 thread_local! {
@@ -33,7 +33,7 @@ thread_local! {
 ///
 /// # Safety
 /// `estate` belongs to a statement that has not ended.
-pub unsafe fn take_up_reports(estate: *mut EState) {
+pub unsafe fn process_reports(estate: *mut EState) {
     if !row_triggers::are_any() {
         return;
     }
@@ -55,7 +55,7 @@ pub unsafe fn take_up_reports(estate: *mut EState) {
                 let owner = (*(*(*change.info).ri_RelationDesc).rd_rel).relowner;
                 pg_sys::SetUserIdAndSecContext(owner, context | AS_OWNER);
             }
-            if !change.is_delegated || left::apply(estate, queue, &raw mut change) {
+            if !change.is_delegated || delegated::apply(estate, queue, &raw mut change) {
                 queue_after_triggers(estate, &raw const change);
             }
             pg_sys::SetUserIdAndSecContext(user, context);
@@ -101,7 +101,7 @@ unsafe fn queue_after_triggers(estate: *mut EState, change: *const Change) {
 ///
 /// # Safety
 /// In a transaction, with an active snapshot.
-pub unsafe fn take_up_alone() {
+pub unsafe fn process_reports_now() {
     if !row_triggers::are_any() {
         return;
     }
@@ -110,7 +110,7 @@ pub unsafe fn take_up_alone() {
     unsafe {
         let estate = raw::CreateExecutorState();
         raw::AfterTriggerBeginQuery();
-        take_up_reports(estate);
+        process_reports(estate);
         raw::AfterTriggerEndQuery(estate);
         raw::ExecResetTupleTable((*estate).es_tupleTable, false);
         raw::ExecCloseResultRelations(estate);
@@ -344,7 +344,7 @@ impl Leaf {
             (*triggers).trig_insert_after_row = true;
             (*triggers).trig_update_after_row = true;
             (*triggers).trig_delete_after_row = true;
-            for at in 0..of_description(&*triggers).len() {
+            for at in 0..triggers_in(&*triggers).len() {
                 let trigger: &mut Trigger = &mut *(*triggers).triggers.add(at);
                 if trigger.tgnattr > 0 {
                     let own = std::slice::from_raw_parts(trigger.tgattr, trigger.tgnattr as usize);

@@ -94,7 +94,7 @@ unsafe extern "C-unwind" fn next(source: *mut PlanState) -> *mut TupleTableSlot 
                 callback(|| {
                     (*watched).partitions.iter().try_for_each(|it| (*it.1).await_pipelined())
                 });
-                reported::take_up_reports((*source).state);
+                reported::process_reports((*source).state);
                 return row;
             }
             if !callback(|| (*watched).has_changed(row)) {

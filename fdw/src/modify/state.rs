@@ -13,11 +13,11 @@ use pgrx::pg_sys::{self, CmdType};
 
 use super::buffer::{self, Buffer, InFlight};
 use super::conflict::{self, Conflict};
+use super::conflict_resolver::Resolver;
 use super::copy::CopyIn;
-use super::leaving::Leaving;
-use super::looking_again::{Recheck, may_have_changed};
 use super::private::ModifyPrivate;
-use super::resolving::Resolver;
+use super::recheck::{Recheck, may_have_changed};
+use super::remote_triggers::Leaving;
 use super::returning::Returning;
 use super::source::Changed;
 use super::transition::Transition;
@@ -25,7 +25,7 @@ use crate::deparse::{copy_statement, delete_statement, insert_statement, update_
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::row_triggers::alias_of;
-use crate::session::{self, Errand, Request, Slot, Statement, StatementSnapshot, Target};
+use crate::session::{self, Autocommit, Request, Slot, Statement, StatementSnapshot, Target};
 use crate::transport::{Reply, Ticket};
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
@@ -492,7 +492,7 @@ impl ModifyState {
         // SAFETY: set by `begin` to the state of the statement that runs.
         if rows == 1 && !estate.is_null() && unsafe { session::is_whole_transaction(estate) } {
             let request = Request::new(&self.one_row, &self.wire);
-            if let Some(reply) = self.slot.run_autocommit(&request, Errand::Write)? {
+            if let Some(reply) = self.slot.run_autocommit(&request, Autocommit::Write)? {
                 self.wire.clear();
                 return Ok(reply);
             }

@@ -6,10 +6,10 @@ use std::ptr::null_mut;
 use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType};
 
-use super::ahead;
 use super::conflict::Conflict;
-use super::moving::{belongs_elsewhere, check_lost_row, delete_moved_row, has_changed_range};
+use super::pipeline;
 use super::private::ModifyPrivate;
+use super::row_movement::{belongs_elsewhere, check_lost_row, delete_moved_row, has_changed_range};
 use super::source::{self, Changed};
 use super::state::{ModifyState, Shape};
 use super::transition::{self, Transition};
@@ -41,7 +41,7 @@ pub unsafe fn begin(
             None
         };
         let mut private = ModifyPrivate::from_list(private);
-        let is_pipelined = ctid.is_some() && ahead::is_possible(node, info, &private)?;
+        let is_pipelined = ctid.is_some() && pipeline::is_possible(node, info, &private)?;
         if is_pipelined {
             private.returning.clear();
         }
@@ -72,7 +72,7 @@ pub unsafe fn begin(
         });
         if ctid.is_some()
             && (is_on_node || fires_before)
-            && !ahead::gives_each_row_once((*(*node).ps.lefttree).plan)
+            && !pipeline::gives_each_row_once((*(*node).ps.lefttree).plan)
         {
             (*state).changed = Some(Changed::new());
         }

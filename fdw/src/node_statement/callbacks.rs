@@ -168,7 +168,7 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
             let former = pg_sys::CurrentMemoryContext;
             pg_sys::CurrentMemoryContext = (*(*node).scan.ss.ps.state).es_query_cxt;
             callback(|| Running::of(node).fetch(node));
-            modify::take_up_reports((*node).scan.ss.ps.state);
+            modify::process_reports((*node).scan.ss.ps.state);
             pg_sys::CurrentMemoryContext = former;
             let slot = (*node).scan.ss.ss_ScanTupleSlot;
             let is_row = (*slot).tts_flags as u32 & pg_sys::TTS_FLAG_EMPTY == 0;

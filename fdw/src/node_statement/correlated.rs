@@ -8,13 +8,14 @@ use std::ffi::{CStr, c_void};
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
+use pg::nodes::make_node;
 use pg::strings::string_node;
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
 
 use super::grouping::{clause_for, has_equality};
 use crate::router::gather::FROM_PARAMETERS;
 use crate::router::merge::conjuncts;
-use crate::router::rows::{node, subquery_entry};
+use crate::router::rows::subquery_entry;
 use crate::types::is_builtin;
 
 /// Aggregates that are NULL if there are no rows.
@@ -248,7 +249,7 @@ impl Groups {
             }
             let (none, int8) = (pg_sys::InvalidOid, pg_sys::INT8OID);
             let zero = pg_sys::makeConst(int8, -1, none, 8, pg_sys::Datum::from(0), false, true);
-            let filled: *mut pg_sys::CoalesceExpr = node(NodeTag::T_CoalesceExpr);
+            let filled: *mut pg_sys::CoalesceExpr = make_node(NodeTag::T_CoalesceExpr);
             (*filled).coalescetype = int8;
             (*filled).args = list_of([column, zero.cast()]);
             (*filled).location = -1;
@@ -346,7 +347,7 @@ pub unsafe fn add_entry(query: *mut Query, subquery: *mut Query) -> *mut pg_sys:
     unsafe {
         (*query).rtable =
             pg_sys::lappend((*query).rtable, subquery_entry(c"grouped", subquery).cast());
-        let reference: *mut pg_sys::RangeTblRef = node(NodeTag::T_RangeTblRef);
+        let reference: *mut pg_sys::RangeTblRef = make_node(NodeTag::T_RangeTblRef);
         (*reference).rtindex = cells::<RangeTblEntry>((*query).rtable).count() as i32;
         reference
     }

@@ -2,9 +2,9 @@
 
 use std::ptr::null_mut;
 
+use pg::nodes::make_node;
 use pgrx::pg_sys::{self, Node, NodeTag, SortGroupClause};
 
-use crate::router::rows::node;
 use crate::types::equality_operator;
 
 /// Whether the type of an expression has an equality operator, which `json` and `point` lack.
@@ -25,7 +25,7 @@ pub unsafe fn has_equality(expression: *mut Node) -> bool {
 pub unsafe fn clause_for(expression: *mut Node) -> *mut SortGroupClause {
     // SAFETY: a valid expression; a node made here.
     unsafe {
-        let clause: *mut SortGroupClause = node(NodeTag::T_SortGroupClause);
+        let clause: *mut SortGroupClause = make_node(NodeTag::T_SortGroupClause);
         pg_sys::get_sort_group_operators(
             pg_sys::exprType(expression),
             false,

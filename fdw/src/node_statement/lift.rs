@@ -8,6 +8,7 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::{compat, strings};
 use pgrx::pg_sys::{self, Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
@@ -15,7 +16,6 @@ use super::states::{COMBINED, mark_as_begun};
 use crate::router::column_ref::OwnColumn;
 use crate::router::expressions::SOME_NODE;
 use crate::router::hoist::Hoist;
-use crate::router::rows::node;
 use crate::router::security::is_always_there;
 use crate::shippable::{StateForm, is_shippable_query, transition};
 
@@ -167,7 +167,7 @@ impl Lift {
                 let value = if is_there { self.column(column, column, false) } else { column };
                 values = pg_sys::lappend(values, value.cast());
             }
-            let row: *mut pg_sys::RowExpr = node(NodeTag::T_RowExpr);
+            let row: *mut pg_sys::RowExpr = make_node(NodeTag::T_RowExpr);
             (*row).args = values;
             (*row).row_typeid = pg_sys::exprType(variable);
             (*row).row_format = pg_sys::CoercionForm::COERCE_IMPLICIT_CAST;

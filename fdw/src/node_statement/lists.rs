@@ -7,6 +7,7 @@
 use std::ptr::null_mut;
 
 use pg::lists::{cells, list_of};
+use pg::nodes::make_node;
 use pg::strings::string_node;
 use pgrx::pg_sys::{self, List, Node, NodeTag, Query, ScalarArrayOpExpr};
 
@@ -14,7 +15,6 @@ use super::arrays::length;
 use super::grouping::clause_for;
 use crate::router::gather::{FROM_PARAMETERS, unnest};
 use crate::router::merge::conjuncts;
-use crate::router::rows::node;
 use crate::types::is_builtin;
 
 /// A list with more values is long. PostgreSQL reads short ones from an index that it would not use for a join.
@@ -85,7 +85,7 @@ unsafe fn as_rows(any: *mut ScalarArrayOpExpr) -> Option<*mut Node> {
         if !is_same {
             return None;
         }
-        let select: *mut Query = node(NodeTag::T_Query);
+        let select: *mut Query = make_node(NodeTag::T_Query);
         (*select).commandType = pg_sys::CmdType::CMD_SELECT;
         (*select).querySource = FROM_PARAMETERS;
         (*select).canSetTag = true;
@@ -100,7 +100,7 @@ unsafe fn as_rows(any: *mut ScalarArrayOpExpr) -> Option<*mut Node> {
         (*distinct).tleSortGroupRef = 1;
         (*select).distinctClause = list_of([distinct]);
 
-        let value: *mut pg_sys::Param = node(NodeTag::T_Param);
+        let value: *mut pg_sys::Param = make_node(NodeTag::T_Param);
         (*value).paramkind = pg_sys::ParamKind::PARAM_SUBLINK;
         (*value).paramid = 1;
         (*value).paramtype = element;
@@ -113,7 +113,7 @@ unsafe fn as_rows(any: *mut ScalarArrayOpExpr) -> Option<*mut Node> {
         let collation = (*any).inputcollid;
         let test =
             pg_sys::make_opclause(opno, boolean, false, column, value.cast(), none, collation);
-        let link: *mut pg_sys::SubLink = node(NodeTag::T_SubLink);
+        let link: *mut pg_sys::SubLink = make_node(NodeTag::T_SubLink);
         (*link).subLinkType = pg_sys::SubLinkType::ANY_SUBLINK;
         (*link).testexpr = test.cast();
         (*link).operName = list_of([string_node(b"=")]);

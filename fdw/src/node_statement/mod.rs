@@ -6,17 +6,17 @@
 //! says which expressions go along), and what is made of its rows here. PostgreSQL plans the
 //! rest, the fragment for this node's own partitions included (`own_partitions` leaves out the
 //! others), and `path` puts a plan node on top that adds the rows of the other nodes. `states`
-//! has aggregates that are begun there finished here. `outer_joins` and `asked_once` make queries of
+//! has aggregates that are begun there finished here. `outer_joins` and `decorrelation` make queries of
 //! their own of sharded tables that only go with rows of others.
 //!
 //! Running: `callbacks` are the executor's calls, `running` is the state behind them.
 
 mod apart;
 mod arrays;
-mod asked_once;
 mod callbacks;
 mod claim;
 mod correlated;
+mod decorrelation;
 mod distinct;
 mod exchange;
 mod explain;
@@ -24,7 +24,6 @@ mod flatten;
 mod gather;
 mod gathered;
 mod grouping;
-mod kept;
 mod lift;
 mod lists;
 mod lookups;
@@ -34,6 +33,7 @@ mod outer_joins;
 mod own_partitions;
 mod path;
 mod path_hook;
+mod plan_cache;
 mod private;
 mod push_down;
 mod query_checks;

@@ -9,7 +9,7 @@ use pgrx::pg_sys;
 
 use crate::router::column_pins::ColumnPins;
 use crate::router::levels::{Levels, Role};
-use crate::router::picking::aggregates_by_order;
+use crate::router::order_dependence::aggregates_by_order;
 
 /// Whether the queries around the subquery at level `at` can tell in which order it returns its rows.
 ///

@@ -12,6 +12,7 @@ use std::ptr::null_mut;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::query_checks::{
@@ -21,7 +22,7 @@ use super::source::columns_read;
 use super::split::{Place, split};
 use crate::cluster_map;
 use crate::router::column_ref::{OwnColumn, repointed};
-use crate::router::rows::{node, put_subquery, select_from};
+use crate::router::rows::{put_subquery, select_from};
 use crate::router::security::is_always_there;
 use crate::router::shape::OWN_COPIES;
 
@@ -266,7 +267,7 @@ unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<C
 pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) -> *mut Node {
     // SAFETY: copies of the caller's query, and nodes made here.
     unsafe {
-        let select: *mut Query = node(NodeTag::T_Query);
+        let select: *mut Query = make_node(NodeTag::T_Query);
         (*select).commandType = pg_sys::CmdType::CMD_SELECT;
         // The join that follows reads this node's copies. Another node may see a replicated row before
         // or after a change, and would leave out the partners of the version that is joined here.
@@ -279,7 +280,7 @@ pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) 
             let is_member = members.contains(&index);
             let entry: *mut RangeTblEntry = match is_member {
                 true => pg_sys::copyObjectImpl(original.cast()).cast(),
-                false => node(NodeTag::T_RangeTblEntry),
+                false => make_node(NodeTag::T_RangeTblEntry),
             };
             if is_member {
                 // The target of an UPDATE would not be printed.
@@ -308,7 +309,7 @@ pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) 
             pg_sys::lappend(from, pg_sys::copyObjectImpl((*part).cast()))
         });
         (*select).jointree = pg_sys::makeFromExpr(from, quals);
-        let link: *mut pg_sys::SubLink = node(NodeTag::T_SubLink);
+        let link: *mut pg_sys::SubLink = make_node(NodeTag::T_SubLink);
         (*link).subLinkType = pg_sys::SubLinkType::EXISTS_SUBLINK;
         (*link).subselect = select.cast();
         (*link).location = -1;

@@ -5,6 +5,7 @@
 use std::ptr::null_mut;
 
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pg::{Error, callback};
 use pgrx::pg_sys::{
@@ -18,7 +19,6 @@ use super::private::Fragment;
 use super::states::stop_before_final_functions;
 use super::tables::partitions;
 use crate::custom_scan::Methods;
-use crate::router::rows::node;
 
 /// What it costs to have a node begin, in PostgreSQL's units: as much as to read some pages.
 const REQUEST_COST: f64 = 10.0;
@@ -56,7 +56,7 @@ pub unsafe fn replace_paths(
             if fragment.key.is_empty() { 1.0 } else { here.map_or(1.0, |path| parts(path)) };
         let rows = here.map_or(0.0, |path| (*path).rows / split);
         let is_one = fragment.returns_one_row(entry);
-        let path: *mut CustomPath = node(NodeTag::T_CustomPath);
+        let path: *mut CustomPath = make_node(NodeTag::T_CustomPath);
         let top = &mut (*path).path;
         top.pathtype = NodeTag::T_CustomScan;
         top.parent = rel;
@@ -77,7 +77,7 @@ pub unsafe fn replace_paths(
         // A share that depends on sources is planned when their values are known.
         if let Some(here) = here.filter(|_| fragment.here.is_null()) {
             // With all columns, read or not, so that rows of all nodes are alike.
-            let whole: *mut SubqueryScanPath = node(NodeTag::T_SubqueryScanPath);
+            let whole: *mut SubqueryScanPath = make_node(NodeTag::T_SubqueryScanPath);
             *whole = std::ptr::read(here.cast::<SubqueryScanPath>());
             let columns = columns((*rel).relid as i32, entry);
             (*whole).path.pathtarget = pg_sys::make_pathtarget_from_tlist(columns);
@@ -167,7 +167,7 @@ unsafe fn make_plan(
     // SAFETY: the planner's pointers outlive this call; new nodes are allocated here.
     unsafe {
         let fragment = Fragment::from_list((*path).custom_private);
-        let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
+        let scan: *mut CustomScan = make_node(NodeTag::T_CustomScan);
         let index = (*rel).relid as i32;
         let entry: *mut RangeTblEntry = pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();
         if let Some(child) = cells::<Plan>(children).next() {

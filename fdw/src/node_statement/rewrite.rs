@@ -7,7 +7,7 @@ use pg::lists::cells;
 use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLinkType};
 
-use super::asked_once::ask_once;
+use super::decorrelation::ask_once;
 use super::gather::locks_rows;
 use super::outer_joins::read_apart;
 use super::private::Fragment;

@@ -6,13 +6,12 @@ use std::ptr::null_mut;
 
 use pg::compat;
 use pg::lists::cells;
-use pg::nodes::{parameter, type_of};
+use pg::nodes::{make_node, parameter, type_of};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
 use super::gathered::Gathered;
 use super::lists::{LONG, OF_MANY};
 use super::query_checks::can_be_pulled_up;
-use crate::router::rows::node;
 
 /// Takes away what `EXISTS (SELECT …)` selects: nothing reads it.
 ///
@@ -127,7 +126,8 @@ impl Selects {
                     (*list).subLinkType = SubLinkType::ARRAY_SUBLINK;
                     (*list).testexpr = null_mut();
                     (*list).operName = null_mut();
-                    let any: *mut pg_sys::ScalarArrayOpExpr = node(NodeTag::T_ScalarArrayOpExpr);
+                    let any: *mut pg_sys::ScalarArrayOpExpr =
+                        make_node(NodeTag::T_ScalarArrayOpExpr);
                     (*any).opno = (*test).opno;
                     (*any).opfuncid = (*test).opfuncid;
                     (*any).useOr = true;
@@ -151,7 +151,7 @@ impl Selects {
             let parameter = parameter(self.first, type_of(value));
             self.links.push((self.first, value));
             self.first += 1;
-            let select: *mut Query = node(NodeTag::T_Query);
+            let select: *mut Query = make_node(NodeTag::T_Query);
             (*select).commandType = pg_sys::CmdType::CMD_SELECT;
             (*select).canSetTag = true;
             (*select).hasSubLinks = true;

@@ -7,6 +7,7 @@ use std::ptr::null_mut;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
 use pg::nodes;
+use pg::nodes::make_node;
 use pgrx::pg_sys::{
     self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry,
 };
@@ -19,7 +20,6 @@ use super::query_checks::{
 use crate::router::column_ref::{ColumnRef, OwnColumn};
 use crate::router::gather::put_apart;
 use crate::router::merge::conjuncts;
-use crate::router::rows::node;
 use crate::router::security::is_always_there;
 use crate::types::equality_operator;
 
@@ -294,7 +294,7 @@ pub unsafe fn is_one_of(
             return None;
         }
         let value = nodes::parameter(parameter, (array, -1, pg_sys::get_typcollation(array)));
-        let any: *mut pg_sys::ScalarArrayOpExpr = node(NodeTag::T_ScalarArrayOpExpr);
+        let any: *mut pg_sys::ScalarArrayOpExpr = make_node(NodeTag::T_ScalarArrayOpExpr);
         (*any).opno = operator;
         (*any).opfuncid = pg_sys::get_opcode(operator);
         (*any).useOr = true;

@@ -8,6 +8,7 @@ use cluster::TableId;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::strings::string_node;
 use pgrx::pg_sys::{
     self, Aggref, CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause,
@@ -40,7 +41,7 @@ use crate::router::hoist::Hoist;
 use crate::router::levels::Levels;
 use crate::router::partition_key::KeyColumn;
 use crate::router::routed::Key;
-use crate::router::rows::{from_first, node};
+use crate::router::rows::from_first;
 use crate::router::security::Secured;
 use crate::router::shape::{check_level, check_range_table};
 
@@ -682,7 +683,7 @@ unsafe fn finish(parts: Parts, context: &SplitContext) -> Result<*mut Query, Err
             }
         }
         mark(here);
-        let entry: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let entry: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = RTEKind::RTE_SUBQUERY;
         (*entry).subquery = here;
         (*entry).inFromCl = true;

@@ -15,8 +15,8 @@ use crate::router::column_ref::OwnColumn;
 use crate::router::decision::refuse;
 use crate::router::gather::ARRAY_AGG;
 use crate::router::levels::Levels;
+use crate::router::order_dependence::picking_once;
 use crate::router::partition_key::KeyColumn;
-use crate::router::picking::picking_once;
 use crate::router::shape::needs_own_copy;
 
 /// The greatest nesting depth at which queries are planned for an estimate.

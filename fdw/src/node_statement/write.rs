@@ -8,6 +8,7 @@ use std::ptr::null_mut;
 
 use pg::Error;
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pgrx::pg_sys::{
     self, CmdType, CustomScan, ModifyTable, Node, NodeTag, Plan, PlannedStmt, Query, TargetEntry,
 };
@@ -30,7 +31,7 @@ use crate::router::levels::Levels;
 use crate::router::merge::{actions, check_values, matched};
 use crate::router::partition_key::hash_key;
 use crate::router::routed::{Key, Table};
-use crate::router::rows::{complete, node, values_of};
+use crate::router::rows::{complete, values_of};
 use crate::router::security::Secured;
 use crate::router::shape::{check_level, check_range_table, check_shape};
 use crate::router::statement_triggers::StatementTriggers;
@@ -196,7 +197,7 @@ impl Write {
             let is_insert = (*planned).commandType == CmdType::CMD_INSERT;
             let is_large = is_insert || rows_of(child) > MANY_ROWS;
             let writing = if is_large { Writing::Together } else { Writing::InOrder };
-            let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
+            let scan: *mut CustomScan = make_node(NodeTag::T_CustomScan);
             let values = expressions_of(&self.fragment);
             (*scan).custom_private =
                 Fragment { values: Vec::new(), writing, ..self.fragment }.to_list();

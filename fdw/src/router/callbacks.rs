@@ -65,7 +65,7 @@ unsafe fn is_cursor(estate: *mut EState) -> bool {
     // SAFETY: `estate` and the active portal are valid during execution. Portals of EXECUTE are named but not visible.
     unsafe {
         (*(*estate).es_plannedstmt).commandType == pg_sys::CmdType::CMD_SELECT
-            && session::is_a_cursors(estate)
+            && session::belongs_to_cursor(estate)
             && pg_sys::ActivePortal.as_ref().is_some_and(|portal| portal.visible)
     }
 }
@@ -125,7 +125,7 @@ unsafe extern "C-unwind" fn execute(
             let query = (*(*node).running).local();
             let slot = if query.is_null() {
                 callback(|| Running::of(node).fetch(node));
-                modify::take_up_reports(estate);
+                modify::process_reports(estate);
                 (*node).scan.ss.ss_ScanTupleSlot
             } else {
                 nested::next(estate, query)

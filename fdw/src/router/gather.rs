@@ -12,7 +12,7 @@ use std::ptr::null_mut;
 
 use pg::functions::own_function;
 use pg::lists::{cells, list_of};
-use pg::nodes::parameter;
+use pg::nodes::{make_node, parameter};
 use pg::plans::inherit_init_plan_parameters;
 use pg::strings::string_node;
 use pg::{Error, compat};
@@ -22,7 +22,7 @@ use super::column_ref::OwnColumn;
 use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
-use super::rows::{node, select_from};
+use super::rows::select_from;
 use crate::shippable::has_cast_function;
 use crate::types::{find_within, is_builtin};
 
@@ -116,7 +116,7 @@ pub unsafe fn put_apart(
             (*(*source).jointree).quals = condition;
         }
         let parameters = from_parameters(names, &columns, first);
-        let outer: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let outer: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*outer).rtekind = RTEKind::RTE_SUBQUERY;
         (*outer).subquery = parameters;
         (*outer).alias = (*entry).alias;
@@ -252,7 +252,7 @@ impl Column {
             if pg_sys::exprType(value) == to {
                 return value;
             }
-            let coerced: *mut pg_sys::CoerceViaIO = node(NodeTag::T_CoerceViaIO);
+            let coerced: *mut pg_sys::CoerceViaIO = make_node(NodeTag::T_CoerceViaIO);
             (*coerced).arg = value.cast();
             (*coerced).resulttype = to;
             (*coerced).resultcollid = collation;
@@ -316,7 +316,7 @@ unsafe fn arrays_of(
             let value = column.sent_value();
             let argument = pg_sys::makeTargetEntry(value.cast(), 1, null_mut(), false);
             let collation = pg_sys::exprCollation(value);
-            let aggregate: *mut pg_sys::Aggref = node(NodeTag::T_Aggref);
+            let aggregate: *mut pg_sys::Aggref = make_node(NodeTag::T_Aggref);
             (*aggregate).aggfnoid = pg_sys::Oid::from(ARRAY_AGG);
             (*aggregate).aggtype = column.array;
             (*aggregate).aggcollid = collation;
@@ -339,7 +339,7 @@ unsafe fn arrays_of(
 unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *mut Query {
     // SAFETY: nodes made here; names as [`compat::columns_of`] gives them.
     unsafe {
-        let function: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let function: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         let select = select_from(function);
         (*select).querySource = FROM_PARAMETERS;
         let mut inner: *mut List = null_mut();
@@ -356,7 +356,7 @@ unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *
             let parameter = parameter(first + i32::from(number) - 1, kind);
             let collation = pg_sys::get_typcollation(column.sent);
             let call = unnest(parameter.cast(), column.sent);
-            let item: *mut pg_sys::RangeTblFunction = node(NodeTag::T_RangeTblFunction);
+            let item: *mut pg_sys::RangeTblFunction = make_node(NodeTag::T_RangeTblFunction);
             (*item).funcexpr = call.cast();
             (*item).funccolcount = 1;
             (*function).functions = pg_sys::lappend((*function).functions, item.cast());
@@ -369,7 +369,7 @@ unsafe fn from_parameters(names: *mut List, columns: &[Column], first: i32) -> *
                 if column.collation == pg_sys::InvalidOid { column.collation } else { collation };
             let mut value = Column::converted(value, column.kind, derived);
             if pg_sys::exprCollation(value) != column.collation {
-                let collate: *mut pg_sys::CollateExpr = node(NodeTag::T_CollateExpr);
+                let collate: *mut pg_sys::CollateExpr = make_node(NodeTag::T_CollateExpr);
                 (*collate).arg = value.cast();
                 (*collate).collOid = column.collation;
                 (*collate).location = -1;
@@ -446,7 +446,7 @@ impl Gathered {
             (*plan).rewindPlanIDs = (*source).rewindPlanIDs;
 
             let first = (*source).paramExecTypes.as_ref().map_or(0, |list| list.length);
-            let once: *mut pg_sys::SubPlan = node(NodeTag::T_SubPlan);
+            let once: *mut pg_sys::SubPlan = make_node(NodeTag::T_SubPlan);
             (*once).subLinkType = pg_sys::SubLinkType::EXPR_SUBLINK;
             (*once).plan_id = cells::<Node>((*plan).subplans).count() as i32;
             (*once).plan_name = pg_sys::pstrdup(c"InitPlan (source of the MERGE)".as_ptr());

@@ -5,6 +5,7 @@ use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pg::syscache::relation_kind;
 use pg::{Error, Report, compat};
@@ -16,7 +17,6 @@ use super::gather::separate_source;
 use super::levels::Levels;
 use super::private::RouterPrivate;
 use super::routed::{Repetition, Routed};
-use super::rows::node;
 use super::statement_triggers::StatementTriggers;
 use crate::scan::is_for_cursor;
 
@@ -87,7 +87,7 @@ fn planned(plan: *mut pg_sys::PlannedStmt, repetition: Repetition) -> Planned {
 unsafe fn materialize(plan: *mut pg_sys::Plan) -> *mut pg_sys::Plan {
     // SAFETY: only nodes that are allocated here are written.
     unsafe {
-        let material: *mut pg_sys::Material = node(NodeTag::T_Material);
+        let material: *mut pg_sys::Material = make_node(NodeTag::T_Material);
         let top = &raw mut (*material).plan;
         for entry in cells::<pg_sys::TargetEntry>((*plan).targetlist) {
             let copy: *mut pg_sys::TargetEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
@@ -124,7 +124,7 @@ unsafe fn statement(
 pub unsafe fn frame(query: *mut pg_sys::Query) -> *mut pg_sys::PlannedStmt {
     // SAFETY: `query` is valid, analysed and rewritten; new nodes are allocated here.
     unsafe {
-        let plan: *mut pg_sys::PlannedStmt = node(NodeTag::T_PlannedStmt);
+        let plan: *mut pg_sys::PlannedStmt = make_node(NodeTag::T_PlannedStmt);
         (*plan).commandType = (*query).commandType;
         (*plan).queryId = (*query).queryId;
         (*plan).hasReturning = !(*query).returningList.is_null();
@@ -152,7 +152,7 @@ pub unsafe fn frame(query: *mut pg_sys::Query) -> *mut pg_sys::PlannedStmt {
 pub unsafe fn returning(query: *mut pg_sys::Query) -> *mut pg_sys::CustomScan {
     // SAFETY: `query` is valid, analysed and rewritten; new nodes are allocated here and copies.
     unsafe {
-        let scan: *mut pg_sys::CustomScan = node(NodeTag::T_CustomScan);
+        let scan: *mut pg_sys::CustomScan = make_node(NodeTag::T_CustomScan);
         let is_select = (*query).commandType == CmdType::CMD_SELECT;
         let output = if is_select { (*query).targetList } else { (*query).returningList };
         let mut number = 0;
@@ -220,7 +220,7 @@ pub unsafe fn row_marks(query: *mut pg_sys::Query) -> *mut pg_sys::List {
     // SAFETY: only nodes that are allocated here are written.
     unsafe {
         cells::<pg_sys::RowMarkClause>((*query).rowMarks).fold(null_mut(), |list, clause| {
-            let mark: *mut pg_sys::PlanRowMark = node(NodeTag::T_PlanRowMark);
+            let mark: *mut pg_sys::PlanRowMark = make_node(NodeTag::T_PlanRowMark);
             (*mark).rti = (*clause).rti;
             (*mark).prti = (*clause).rti;
             (*mark).markType = pg_sys::RowMarkType::ROW_MARK_EXCLUSIVE;

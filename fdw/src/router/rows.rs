@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use pg::lists::{cells, list_of};
-use pg::nodes::depends_on_rows;
+use pg::nodes::{depends_on_rows, make_node};
 use pg::{Error, Report, strings};
 use pgrx::pg_sys::{self, CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
 
@@ -156,24 +156,11 @@ unsafe fn around_select(query: *mut pg_sys::Query) -> *mut pg_sys::Query {
     }
 }
 
-/// Allocates a zeroed node.
-///
-/// # Safety
-/// `tag` is that of `T`.
-pub unsafe fn node<T>(tag: NodeTag) -> *mut T {
-    // SAFETY: zeroed memory of the node's size; every node begins with its tag.
-    unsafe {
-        let node = pg_sys::palloc0(size_of::<T>());
-        (*node.cast::<Node>()).type_ = tag;
-        node.cast()
-    }
-}
-
 /// `FROM` the first entry of a range table.
 pub fn from_first() -> *mut pg_sys::FromExpr {
     // SAFETY: only nodes that are allocated here are written.
     unsafe {
-        let reference: *mut pg_sys::RangeTblRef = node(NodeTag::T_RangeTblRef);
+        let reference: *mut pg_sys::RangeTblRef = make_node(NodeTag::T_RangeTblRef);
         (*reference).rtindex = 1;
         pg_sys::makeFromExpr(pg_sys::lappend(null_mut(), reference.cast()), null_mut())
     }
@@ -188,7 +175,7 @@ pub unsafe fn subquery_entry(name: &CStr, query: *mut pg_sys::Query) -> *mut pg_
     unsafe {
         let outputs = cells::<TargetEntry>((*query).targetList);
         let names = outputs.map(|output| pg_sys::makeString((*output).resname));
-        let entry: *mut pg_sys::RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let entry: *mut pg_sys::RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = RTEKind::RTE_SUBQUERY;
         (*entry).subquery = query;
         (*entry).eref = pg_sys::makeAlias(name.as_ptr(), list_of(names.collect::<Vec<_>>()));
@@ -205,7 +192,7 @@ pub unsafe fn subquery_entry(name: &CStr, query: *mut pg_sys::Query) -> *mut pg_
 pub unsafe fn put_subquery(entry: *mut pg_sys::RangeTblEntry, subquery: *mut pg_sys::Query) {
     // SAFETY: `entry` is the caller's own copy of the table's entry; a node made here.
     unsafe {
-        let read: *mut pg_sys::RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let read: *mut pg_sys::RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*read).rtekind = RTEKind::RTE_SUBQUERY;
         (*read).subquery = subquery;
         (*read).alias = (*entry).alias;
@@ -224,7 +211,7 @@ pub unsafe fn select_from(entry: *mut pg_sys::RangeTblEntry) -> *mut pg_sys::Que
     unsafe {
         // Else it would not be printed.
         (*entry).inFromCl = true;
-        let select: *mut pg_sys::Query = node(NodeTag::T_Query);
+        let select: *mut pg_sys::Query = make_node(NodeTag::T_Query);
         (*select).commandType = CmdType::CMD_SELECT;
         (*select).querySource = pg_sys::QuerySource::QSRC_ORIGINAL;
         (*select).canSetTag = true;

@@ -22,7 +22,7 @@ use super::statement_triggers::StatementTriggers;
 use crate::nested::{self, Evaluation};
 use crate::placement::Placement;
 use crate::scan::{Effects, Evaluated, ScanState};
-use crate::session::{self, Errand, Statement, StatementSnapshot};
+use crate::session::{self, Autocommit, Statement, StatementSnapshot};
 use crate::types::{ColumnReader, ColumnReaders, ParameterWriter, RowReader};
 
 /// What the frame without destructors does next.
@@ -436,12 +436,12 @@ impl Running {
                 let is_alone = self.memo.private.repetition == Repetition::Once
                     && !triggers.fire()
                     && !triggers.rows;
-                let errand = if writes {
-                    (is_alone && session::is_whole_transaction(estate)).then_some(Errand::Write)
+                let autocommit = if writes {
+                    (is_alone && session::is_whole_transaction(estate)).then_some(Autocommit::Write)
                 } else {
-                    session::reads_alone(estate).then_some(Errand::Read)
+                    session::reads_alone(estate).then_some(Autocommit::Read)
                 };
-                scan.start(errand)?;
+                scan.start(autocommit)?;
             }
             let slot = (*node).scan.ss.ss_ScanTupleSlot;
             scan.fill(slot)?;

@@ -6,7 +6,7 @@
 use pgrx::pg_sys;
 use pgrx::pg_sys::{Bitmapset, Datum, FmgrInfo, FunctionCallInfo, ResultRelInfo, TriggerData};
 
-use super::of_description;
+use super::triggers_in;
 use crate::types::is_builtin;
 
 /// What [`call`] finds in `fn_extra`.
@@ -22,7 +22,7 @@ struct Wrapped {
 pub unsafe fn pass_assigned_columns(info: *mut ResultRelInfo, numbers: impl Iterator<Item = i16>) {
     // SAFETY: the array has a zeroed entry for each trigger, and PostgreSQL looks up those that stay so.
     unsafe {
-        let triggers = of_description(&*(*info).ri_TrigDesc);
+        let triggers = triggers_in(&*(*info).ri_TrigDesc);
         if !triggers.iter().any(|it| is_builtin(it.tgfoid)) {
             return;
         }

@@ -57,7 +57,7 @@ impl FiredBySender {
     /// `triggers` is a valid descriptor of the parent or of a leaf.
     unsafe fn of(triggers: &TriggerDesc) -> FiredBySender {
         // SAFETY: the descriptor is valid, so it has `numtriggers` entries.
-        let triggers = unsafe { of_description(triggers) };
+        let triggers = unsafe { triggers_in(triggers) };
         let at = |when| triggers.iter().filter(move |it| is_users(it, when) && !is_disabled(it));
         let reach = |when| at(when).any(|it| reach::reach_of(it).is_beyond_row);
         // Policies are checked here, and have to see what the triggers have made of a row.
@@ -125,7 +125,7 @@ pub unsafe fn fire_for_columns(triggers: *const TriggerDesc, assigned: &[i16]) -
         fire_before(triggers, CmdType::CMD_UPDATE)
             || triggers.as_ref().is_some_and(|triggers| {
                 let fired = FiredBySender::of(triggers);
-                of_description(triggers).iter().any(|it| {
+                triggers_in(triggers).iter().any(|it| {
                     let columns = columns_of(it);
                     it.tgtype & event != 0
                         && is_users(it, AFTER)
@@ -182,7 +182,7 @@ unsafe fn fire_at(triggers: *const TriggerDesc, command: CmdType::Type, when: i1
         triggers.as_ref().is_some_and(|triggers| {
             let fired = FiredBySender::of(triggers);
             let is_one = |it: &Trigger| it.tgtype & event != 0 && it.tgtype & WHEN == when;
-            of_description(triggers).iter().any(|it| is_one(it) && fired.has(it))
+            triggers_in(triggers).iter().any(|it| is_one(it) && fired.has(it))
         })
     }
 }
@@ -199,7 +199,7 @@ pub unsafe fn allow_buffered_inserts(triggers: *const TriggerDesc) -> bool {
             !fire_before(triggers, CmdType::CMD_INSERT)
                 && !triggers.trig_insert_after_statement
                 && !triggers.trig_insert_new_table
-                && of_description(triggers)
+                && triggers_in(triggers)
                     .iter()
                     .filter(|it| it.tgtype & event != 0 && it.tgtype & ROW != 0)
                     .all(|it| {
@@ -318,7 +318,7 @@ pub unsafe fn owner_changes_rows(relation: pg_sys::Relation, command: CmdType::T
             let is_one = |it: &Trigger| {
                 it.tgtype & event_of(command) != 0 && is_users(it, BEFORE) && !is_disabled(it)
             };
-            !FiredBySender::of(triggers).before && of_description(triggers).iter().any(is_one)
+            !FiredBySender::of(triggers).before && triggers_in(triggers).iter().any(is_one)
         });
         pg_sys::RelationClose(parent);
         changes
@@ -381,7 +381,7 @@ pub unsafe fn begin_row(info: *mut pg_sys::ResultRelInfo, command: CmdType::Type
         let Some(triggers) = (*info).ri_TrigDesc.as_mut() else { return };
         let event = event_of(command);
         let is_one = |t: &Trigger| t.tgtype & event != 0 && t.tgtype & (ROW | WHEN) == ROW;
-        if of_description(triggers).iter().any(is_one) {
+        if triggers_in(triggers).iter().any(is_one) {
             match command {
                 CmdType::CMD_INSERT => triggers.trig_insert_after_row = true,
                 _ => triggers.trig_update_after_row = true,
@@ -452,7 +452,7 @@ unsafe fn has_any(triggers: *const TriggerDesc) -> bool {
     has_tables
         || unsafe {
             let fired = FiredBySender::of(t);
-            of_description(t).iter().any(|trigger| fired.has(trigger))
+            triggers_in(t).iter().any(|trigger| fired.has(trigger))
         }
 }
 
@@ -460,7 +460,7 @@ unsafe fn has_any(triggers: *const TriggerDesc) -> bool {
 ///
 /// # Safety
 /// `triggers` is a valid descriptor.
-pub unsafe fn of_description(triggers: &TriggerDesc) -> &[Trigger] {
+pub unsafe fn triggers_in(triggers: &TriggerDesc) -> &[Trigger] {
     // SAFETY: a valid descriptor has `numtriggers` entries.
     unsafe { std::slice::from_raw_parts(triggers.triggers, triggers.numtriggers as usize) }
 }
@@ -488,7 +488,7 @@ unsafe fn watch_generated_columns(triggers: &mut TriggerDesc, columns: pg_sys::T
 /// Removes the triggers that do not fire on the coordinator.
 unsafe fn keep_fired_by_sender(triggers: &mut TriggerDesc) {
     // SAFETY: `triggers` is a private copy with `numtriggers` entries.
-    let (fired, all) = unsafe { (FiredBySender::of(triggers), of_description(triggers)) };
+    let (fired, all) = unsafe { (FiredBySender::of(triggers), triggers_in(triggers)) };
     let kept: Vec<Trigger> = all.iter().filter(|trigger| fired.has(trigger)).copied().collect();
     for (at, trigger) in kept.iter().enumerate() {
         // `tgisclone` has the partition constraint rechecked after a BEFORE trigger. Rows of foreign tables are kept

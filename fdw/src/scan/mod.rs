@@ -2,7 +2,6 @@
 //! chunks, concurrently under Append.
 
 mod asynchronous;
-mod borrowed;
 mod callbacks;
 mod effort;
 mod evaluated;
@@ -11,6 +10,7 @@ mod facts;
 mod grouping;
 mod join;
 mod limit;
+mod merge_append;
 mod notes;
 mod order;
 mod parameterised;
@@ -24,13 +24,12 @@ mod row_marks;
 mod run;
 mod source;
 mod state;
+mod statistics;
 mod timing;
-mod together;
 mod upper;
 mod waits;
 
 pub use asynchronous::{configure_wait, is_async_capable, notify, request};
-pub use borrowed::borrow_statistics;
 pub use callbacks::{begin, end, iterate, recheck, rescan};
 pub use effort::Effort;
 pub use evaluated::Evaluated;
@@ -45,4 +44,5 @@ pub use rescans::is_written_elsewhere;
 pub use row_marks::{choose_row_locks, is_for_cursor, restore_row_locks, row_mark_type};
 pub use run::FIRST_ROWS;
 pub use state::{Effects, ScanState, statement_writes};
+pub use statistics::borrow_statistics;
 pub use upper::get_upper_paths;

@@ -252,7 +252,7 @@ unsafe fn changes_key(root: *mut pg_sys::PlannerInfo) -> bool {
 }
 
 /// The remote lock that rows get while they are read. Without one, rows are locked when they are returned or changed:
-/// see `row_marks` and `modify::looking_again`. That is not possible on a foreign server, which keeps no snapshot of
+/// see `row_marks` and `modify::recheck`. That is not possible on a foreign server, which keeps no snapshot of
 /// the statement, nor where an UPDATE moves rows.
 pub unsafe fn row_lock(
     root: *mut pg_sys::PlannerInfo,

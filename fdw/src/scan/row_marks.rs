@@ -3,7 +3,7 @@
 //! If all rows that a scan reads are returned, the scan locks them as it reads: no further
 //! message. If a LIMIT, a join, a sub-select or a volatile function leaves some out, or a cursor
 //! returns them while other statements change them, the scan reads without locks and
-//! PostgreSQL's LockRows has each row locked that is returned (`modify::locking`), at the
+//! PostgreSQL's LockRows has each row locked that is returned (`modify::row_locker`), at the
 //! cost of a round trip for each. PostgreSQL asks before there are paths to look at, and
 //! does not say for which query; so that is decided once for the whole statement.
 #![allow(unsafe_code)]

@@ -9,12 +9,12 @@ use pg::{Error, Report, callback, emit, quietly};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
-use super::{commit, definitions, flight, handing_on, idle, properties, registry, subtransaction};
+use super::{autocommit, commit, definitions, idle, pool, properties, registry, subtransaction};
 use crate::row_triggers;
 
 /// Registers callbacks of the caches, and makes what all processes share; once, at load.
 pub fn init() {
-    if let Err(error) = handing_on::init() {
+    if let Err(error) = pool::init() {
         let refusal = Report::new(
             PgSqlErrorCode::ERRCODE_SYSTEM_ERROR,
             "backends cannot share their sessions with other nodes",
@@ -55,7 +55,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
     }
     if matches!(event, XactEvent::XACT_EVENT_COMMIT | XactEvent::XACT_EVENT_ABORT) {
         registry::forget_announced();
-        flight::resume_cancel(event == XactEvent::XACT_EVENT_COMMIT);
+        autocommit::resume_cancel(event == XactEvent::XACT_EVENT_COMMIT);
         row_triggers::forget();
     }
     match event {

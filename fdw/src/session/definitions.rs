@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use pg::lists::oids;
 use pgrx::pg_sys;
 
-use super::handing_on::now;
+use super::pool::now;
 
 thread_local! {
     static KNOWN: RefCell<HashSet<pg_sys::Oid>> = RefCell::default();

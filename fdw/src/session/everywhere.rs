@@ -159,7 +159,7 @@ impl Everywhere {
     }
 
     /// Sends a command without waiting for an answer.
-    pub fn tell(&self, sql: &str) -> Result<(), Error> {
+    pub fn send_detached(&self, sql: &str) -> Result<(), Error> {
         for slot in &self.slots {
             let mut session = slot.lease()?;
             session.simple_detached(sql)?;

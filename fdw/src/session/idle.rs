@@ -1,5 +1,5 @@
 //! Sessions that nobody has used for long are closed. Those with a server that has few
-//! connections left go on to other backends at once: see `handing_on`.
+//! connections left go on to other backends at once: see `pool`.
 //!
 //! A session that is idle while others are used is closed when a transaction ends. If the whole backend is idle, a
 //! PostgreSQL timeout fires. Its signal handler sends Terminate and shuts the sockets down, which is all that is

@@ -2,6 +2,7 @@
 //! following the local one through savepoints to one- or two-phase commit.
 
 mod api;
+mod autocommit;
 mod callbacks;
 mod commit;
 mod connection;
@@ -10,10 +11,9 @@ mod copy_out;
 mod definitions;
 mod everywhere;
 mod exchange;
-mod flight;
-mod handing_on;
 mod idle;
 mod opening;
+mod pool;
 mod properties;
 mod registry;
 #[allow(clippy::module_inception)]
@@ -31,6 +31,10 @@ pub use api::{
     OpenSession, Remote, answers, disconnect, execute_on_all, execute_on_all_beside, for_node,
     is_open, node_writers, nodes_in_transaction, open_sessions, unreachable,
 };
+pub use autocommit::LookingAhead;
+pub(crate) use autocommit::{
+    Autocommit, belongs_to_cursor, is_whole_transaction, reads_alone, reads_committed,
+};
 pub use callbacks::{at_subtransaction, at_transaction, init};
 pub use commit::leave_prepared;
 pub use connection::AutonomousConnection;
@@ -38,11 +42,9 @@ pub use copy_out::CopyOut;
 pub(crate) use definitions::note_relations;
 pub use everywhere::{Call, Calling, Everywhere};
 pub(crate) use exchange::{collect, forget_portal};
-pub use flight::LookingAhead;
-pub(crate) use flight::{Errand, is_a_cursors, is_whole_transaction, reads_alone, reads_committed};
-pub use handing_on::close_unwanted_sessions;
 pub use idle::IDLE_TIMEOUT;
 pub use opening::Login;
+pub use pool::close_unwanted_sessions;
 pub(crate) use properties::OutputStyle;
 pub use properties::{
     COORDINATOR_FIRES_TRIGGERS, OWN_STYLES, POSTPONING_STATEMENT, UNCHECKED_SETTINGS,
@@ -58,7 +60,7 @@ pub use statement_snapshot::{
     share_snapshot_with_functions, take_snapshots_first,
 };
 pub(crate) use statements::Statement;
-pub use supply::{copy_from, end_level, hang_up};
+pub use supply::{close_suppliers, copy_from, end_level};
 pub(crate) use target::Target;
 pub use variables::{Value, Variable, all as all_variables};
 pub(crate) use waiting::Waiting;

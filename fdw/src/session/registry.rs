@@ -11,7 +11,7 @@ use pgrx::pg_sys;
 
 use super::opening::{self, Destination};
 use super::slot::Slot;
-use super::{Session, Target, callbacks, handing_on, idle};
+use super::{Session, Target, callbacks, idle, pool};
 use crate::transport::{ConnectionsLeft, Interrupts, PoolWait, Stop, pause_for, wait_for_any};
 
 thread_local! {
@@ -111,7 +111,7 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
         let slot = find_or_add(*target);
         let Ok(Some(destination)) = needs_opening(&slot) else { continue };
         let id = next_id();
-        if let Ok(Some(session)) = handing_on::take(&destination, id, PoolWait::Never) {
+        if let Ok(Some(session)) = pool::take(&destination, id, PoolWait::Never) {
             slot.put(session);
         } else if slot.connections_left.get() != ConnectionsLeft::Many {
             // Its turn will come: see `open`.
@@ -219,7 +219,7 @@ fn wait_for_turn(
     let until = Instant::now() + longest;
     let mut wait = PoolWait::Never;
     loop {
-        if let Some(session) = handing_on::take(destination, id, wait)? {
+        if let Some(session) = pool::take(destination, id, wait)? {
             return Ok(Some(session));
         }
         check_for_interrupts();

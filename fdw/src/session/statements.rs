@@ -5,7 +5,7 @@ use std::rc::Rc;
 use bytes::{Buf, BufMut};
 
 use super::exchange::ToText;
-use super::{OutputStyle, definitions, handing_on};
+use super::{OutputStyle, definitions, pool};
 use crate::transport::Ticket;
 
 /// A statement as the extended protocol sends it.
@@ -99,7 +99,7 @@ pub struct StatementCache {
 impl Default for StatementCache {
     fn default() -> StatementCache {
         let (entries, inherited, stale) = Default::default();
-        StatementCache { entries, inherited, clock: 0, stale, since: handing_on::now() }
+        StatementCache { entries, inherited, clock: 0, stale, since: pool::now() }
     }
 }
 
@@ -253,5 +253,5 @@ impl StatementCache {
 }
 
 fn digest(sql: &[u8], types: &[u32], user: u32) -> u128 {
-    handing_on::digest((sql, types, user))
+    pool::digest((sql, types, user))
 }

@@ -93,7 +93,7 @@ fn take_idle(node: NodeId) -> Result<Option<Rc<Slot>>, Error> {
 
 /// Closes the connections whose pending data is no longer wanted, and those last used at nesting level `level` or
 /// deeper. Raises nothing.
-pub fn hang_up(level: i32) {
+pub fn close_suppliers(level: i32) {
     let all = SUPPLIERS.with(|all| all.try_borrow_mut().map(|mut all| std::mem::take(&mut *all)));
     let mut kept = all.unwrap_or_default();
     kept.retain(|supplier| match supplier.slot.try_lease() {

@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use tls::{Mode, Options, Way};
 
-use super::encryption::Negotiation;
+use super::negotiation::Negotiation;
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Interrupts, Stop};

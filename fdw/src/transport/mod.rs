@@ -10,7 +10,7 @@ mod cancel;
 mod changes;
 mod connection;
 mod encrypted;
-mod encryption;
+mod negotiation;
 mod opening;
 mod outage;
 mod pool;

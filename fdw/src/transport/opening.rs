@@ -16,7 +16,7 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 use tls::{Binding, ClientConfig, Way};
 
-use super::encryption::{Negotiated, Negotiation};
+use super::negotiation::{Negotiated, Negotiation};
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Connection, Interrupts, Stop};

@@ -388,7 +388,7 @@ pub unsafe fn take_identity_as_given(query: *const pg_sys::Query) {
         }
         if (*(*relation).rd_rel).relispartition {
             for at in 0..(*(*relation).rd_att).natts as usize {
-                (*attribute((*relation).rd_att, at)).attidentity = 0;
+                (*super::attribute((*relation).rd_att, at)).attidentity = 0;
             }
         }
         pg_sys::RelationClose(relation);
@@ -521,7 +521,7 @@ pub unsafe fn keep_generated_values(
 ///
 /// # Safety
 /// `estate` is valid, and outlives the result.
-pub unsafe fn begin_looking_again(estate: *mut pg_sys::EState) -> pg_sys::EPQState {
+pub unsafe fn init_eval_plan_qual(estate: *mut pg_sys::EState) -> pg_sys::EPQState {
     // SAFETY: `estate` outlives the new state, which is for a scan without other tables.
     unsafe {
         let mut again = std::mem::zeroed();

@@ -170,7 +170,7 @@ pub unsafe fn begin_range_table(
         #[cfg(not(feature = "pg15"))]
         {
             let permissions =
-                PgBox::<permissions::Permissions>::alloc_node(pg_sys::NodeTag::T_RTEPermissionInfo)
+                PgBox::<super::Permissions>::alloc_node(pg_sys::NodeTag::T_RTEPermissionInfo)
                     .into_pg();
             (*permissions).relid = (*relation).rd_id;
             (*permissions).updatedCols = updated;

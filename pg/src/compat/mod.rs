@@ -18,11 +18,11 @@ use pgrx::pg_sys;
 
 pub use clauses::{Clause, Clauses};
 pub use commands::{
-    PUBLISHES_GENERATED, begin_looking_again, changes_enforcement, create_temporary_slot,
-    explain_query, hash_partition_spec, identity_sequence, is_enforced, keep_generated_values,
-    keep_slot, note_inserted_columns, owns_relation, owns_tablespace, scram_verifier,
-    skip_check_constraints, strategy_of, take_enforcement, take_identity_as_given, truncate,
-    truncate_guarded, was_granted,
+    PUBLISHES_GENERATED, changes_enforcement, create_temporary_slot, explain_query,
+    hash_partition_spec, identity_sequence, init_eval_plan_qual, is_enforced,
+    keep_generated_values, keep_slot, note_inserted_columns, owns_relation, owns_tablespace,
+    scram_verifier, skip_check_constraints, strategy_of, take_enforcement, take_identity_as_given,
+    truncate, truncate_guarded, was_granted,
 };
 pub use executor::{
     begin_range_table, fire_before_delete, fire_before_update, fire_before_update_guarded,

@@ -5,7 +5,7 @@ use cluster::ddl::ObjectAddress;
 use pg::Report;
 use pgrx::prelude::*;
 
-use super::objects::{addresses, query_json_array, relation_address, with_names_of_the_system};
+use super::objects::{addresses, query_json_array, relation_address, with_portable_printing};
 use super::user_switch::ActingAs;
 
 /// The prefix of attachments that set grantors. No other attachment has it, whatever names users have chosen.
@@ -22,7 +22,7 @@ pub fn grantors_of(objects: &[ObjectAddress]) -> Result<Vec<(ObjectAddress, Stri
 /// The attachments that set the grantors of tables and sequences.
 pub fn grantors_of_relations(rels: &[pg_sys::Oid]) -> Result<Vec<String>, Report> {
     let objects: Vec<_> = rels.iter().copied().map(relation_address).collect();
-    let found = with_names_of_the_system(|| grantors_of(&objects))?;
+    let found = with_portable_printing(|| grantors_of(&objects))?;
     Ok(found.into_iter().map(|(_, attachment)| attachment).collect())
 }
 

@@ -1,5 +1,4 @@
 //! Which types can be distributed by: every node must hash a value alike.
-#![allow(unsafe_code)]
 
 use pg::Report;
 use pg::syscache::type_name;
@@ -7,6 +6,7 @@ use pgrx::prelude::*;
 
 /// Refuses a type that has no hash, or whose hash is that of an OID: OIDs of
 /// the same thing differ between nodes. Looks inside containers.
+#[allow(unsafe_code)]
 pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report> {
     if let Some(culprit) = fdw::find_within(type_oid, &fdw::is_stored_as_oid) {
         return Err(Report::not_supported(format!(

@@ -1,7 +1,6 @@
 //! Reading our catalogues as PostgreSQL reads its own: what is committed now
 //! and what this transaction has written, whatever snapshot the user's
 //! statement runs with.
-#![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
 
@@ -13,6 +12,7 @@ use super::user_switch::ActingAs;
 
 /// The rows of a query on the catalogue `source`, every value as text. The
 /// query must use qualified names only: the user's search_path is in force.
+#[allow(unsafe_code)]
 pub fn read_latest(source: pg_sys::Oid, query: &str) -> Result<Vec<TextRow>, Report> {
     let query = CString::new(query).map_err(|_| spi_failed("The query"))?;
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -55,6 +55,7 @@ pub fn spi_failed(what: &str) -> Report {
 ///
 /// # Safety
 /// `table` is the result of a SELECT that SPI still holds.
+#[allow(unsafe_code)]
 pub unsafe fn text_rows(table: &pg_sys::SPITupleTable) -> Vec<TextRow> {
     // SAFETY: SPI holds `numvals` tuples of `natts` columns, and `SPI_getvalue` returns a C string or null.
     unsafe {

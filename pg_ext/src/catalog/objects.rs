@@ -33,7 +33,7 @@ pub fn addresses(objects: &[ObjectAddress]) -> [DatumWithOid<'static>; 2] {
 
 /// Runs `work` with only PostgreSQL's own objects in the search path, and with constants printed so that every session
 /// reads them alike.
-pub fn with_names_of_the_system<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+pub fn with_portable_printing<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     let settings = [
         SEARCH_PATH,
         ("datestyle", "ISO"),

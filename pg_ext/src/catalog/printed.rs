@@ -2,7 +2,6 @@
 //!
 //! Their names have schemas, but the operator of IS DISTINCT FROM, NULLIF, a simple CASE or USING has no name in the
 //! text. Without its schema in the search path, that of `text` would be taken for that of `citext`.
-#![allow(unsafe_code)]
 
 use cluster::environment::{ARRAY_NULLS, NO_BROADCAST, OPERATOR_SCHEMAS};
 use pg::Report;
@@ -14,6 +13,7 @@ use super::event_triggers::EventTriggers;
 use super::queries;
 
 /// Runs `work`, which executes such definitions here or sends them to other nodes with the search path.
+#[allow(unsafe_code)]
 pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     let path = queries::look_up::<String>(OPERATOR_SCHEMAS, &[])?.map(|schemas| {
         // SAFETY: the setting's variable is a C string.

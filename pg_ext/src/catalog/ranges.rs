@@ -81,11 +81,11 @@ pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result
         &[(table.0 as i64).into(), rel.into(), level.column.as_str().into()],
     )?;
     retain(table, level.retention.as_ref())?;
-    level.subparts.iter().try_for_each(|subpart| enter(table, subpart))
+    level.subparts.iter().try_for_each(|subpart| record_range(table, subpart))
 }
 
 /// Records a new range, or the new bounds and state of an existing one.
-pub fn enter(table: TableId, subpart: &Subpart) -> Result<(), Report> {
+pub fn record_range(table: TableId, subpart: &Subpart) -> Result<(), Report> {
     queries::write(
         "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name) VALUES ($1, $2, $3, $4, $5, $6)
          ON CONFLICT (table_id, snum) DO UPDATE

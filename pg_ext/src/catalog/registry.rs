@@ -2,7 +2,6 @@
 //!
 //! Loaded by one read of each catalogue, dropped when any of them changes (relcache invalidation, which the writer must
 //! send). Of the shard map, which may be large, only groups are read that are new, until a partition moves.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -298,6 +297,7 @@ thread_local! {
 }
 
 /// Registers the callback that drops the cache. Called once, at load.
+#[allow(unsafe_code)]
 pub fn init() {
     // SAFETY: the callback is a plain function that raises nothing.
     unsafe { pg_sys::CacheRegisterRelcacheCallback(Some(on_invalidation), pg_sys::Datum::from(0)) }
@@ -320,6 +320,7 @@ pub fn forget_shard_map() {
     forget_registry();
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sys::Oid) {
     if rel == pg_sys::InvalidOid || SOURCES.get().contains(&rel) {
         CHANGES.set(CHANGES.get().wrapping_add(1));

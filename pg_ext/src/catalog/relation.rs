@@ -1,5 +1,4 @@
 //! Finds the extension's catalogues and other relations by name, and reports those that are missing.
-#![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString};
 
@@ -32,6 +31,7 @@ pub fn find_by_name(schema: &str, name: &str) -> Option<Oid> {
     find_by_c_names(&CString::new(schema).ok()?, &CString::new(name).ok()?)
 }
 
+#[allow(unsafe_code)]
 fn find_by_c_names(schema: &CStr, name: &CStr) -> Option<Oid> {
     // SAFETY: both names are C strings. Without the schema, the second lookup finds nothing.
     let rel = unsafe {
@@ -90,6 +90,7 @@ pub fn is_leaf_namespace(namespace: pg_sys::Oid) -> bool {
 }
 
 /// The type of a column; invalid if there is no such column.
+#[allow(unsafe_code)]
 pub fn column_type(rel: Oid, column: &str) -> Oid {
     let name = CString::new(column).unwrap_or_default();
     // SAFETY: `name` is a C string, and the lookups take any OID and column number.

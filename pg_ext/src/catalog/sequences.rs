@@ -1,5 +1,4 @@
 //! Reading and writing the catalogue of managed sequences.
-#![allow(unsafe_code)]
 
 use cluster::SequenceId;
 use cluster::metadata::SequenceBounds;
@@ -191,6 +190,7 @@ pub fn forget_dropped_sequences() -> Result<Vec<SequenceId>, Report> {
 }
 
 /// A new generation for a sequence: 63 random bits, so that it fits bigint.
+#[allow(unsafe_code)]
 pub fn new_sequence_id() -> Result<SequenceId, Report> {
     let mut bytes = [0u8; 8];
     // SAFETY: `bytes` is valid for writes of its own length.

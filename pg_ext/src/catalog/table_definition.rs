@@ -86,7 +86,7 @@ pub fn read_definition(
         second_level: None,
         attachments: [described.attachments, grantors].concat(),
     }
-    .put_off_checks())
+    .defer_checks())
 }
 
 /// The definition of a table that is registered.

@@ -1,5 +1,4 @@
 //! Running a piece of our own work as another user.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -30,6 +29,7 @@ impl ActingAs {
     /// Two of the session's settings do not apply to these statements. With `jit`, a disabled plan
     /// type would have each of them compiled. With `quote_all_identifiers`, definitions would be
     /// printed differently from those that they are compared with.
+    #[allow(unsafe_code)]
     pub fn owner_of_the_catalogs() -> Self {
         let mut acting = Self::user(pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID));
         IS_FOR_EXTENSION.set(true);
@@ -84,6 +84,7 @@ impl ActingAs {
         Self::within(user, pg_sys::SECURITY_LOCAL_USERID_CHANGE | restricted)
     }
 
+    #[allow(unsafe_code)]
     fn within(user: pg_sys::Oid, context: u32) -> Self {
         let mut before = ActingAs {
             user: pg_sys::InvalidOid,
@@ -104,6 +105,7 @@ impl ActingAs {
 }
 
 impl Drop for ActingAs {
+    #[allow(unsafe_code)]
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - u32::from(self.is_own_work));
         IS_FOR_EXTENSION.set(self.was_for_extension);

@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL refuses it for partitioned tables and suggests a query. Users need not know that a sharded table is
 //! partitioned, so the statement is rewritten.
-#![allow(unsafe_code)]
 
 use pg::lists::list_of;
 use pg::relation::relation_of;
@@ -19,6 +18,7 @@ use crate::txn::in_doubt;
 ///
 /// # Safety
 /// `pstmt` is a valid COPY.
+#[allow(unsafe_code)]
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
     // SAFETY: `pstmt` holds the statement that is about to run; each cast follows the tag; what is changed is a copy.
     unsafe {
@@ -57,6 +57,7 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
 
 /// The names of the columns that COPY writes: the ones that are `named`, else all but
 /// those that are generated. Raises as COPY does for those that cannot be.
+#[allow(unsafe_code)]
 unsafe fn columns_of(rel: pg_sys::Oid, named: *mut pg_sys::List) -> Vec<*mut pg_sys::Node> {
     // SAFETY: the descriptor is read while the table is open; names are copied.
     unsafe {

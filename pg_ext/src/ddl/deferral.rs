@@ -1,11 +1,10 @@
 //! `SET CONSTRAINTS`: the constraints that can be deferred are those of leaves and of
 //! replicated tables, on all nodes.
-#![allow(unsafe_code)]
 
 use cluster::ddl::NodeCommand;
 use pg::lists::cells;
 use pg::rows::Required;
-use pg::transaction::set_all;
+use pg::transaction::set_all_constraints;
 use pg::{Report, strings};
 use pgrx::prelude::*;
 
@@ -27,6 +26,7 @@ pub struct Deferral {
 ///
 /// # Safety
 /// `pstmt` is a valid ConstraintsSetStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
     if !is_installed() || identity::my_identity_if_any()?.is_none() {
         return Ok(Step::Pass);
@@ -67,7 +67,7 @@ pub fn apply(names: Option<&[String]>, is_deferred: bool) -> Result<(), Report> 
     if let Some(names) = names {
         return set_named(names, is_deferred);
     }
-    set_all(is_deferred);
+    set_all_constraints(is_deferred);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 use super::common::target::relations_of;
 use super::tablespace::managed_tablespace;
 use crate::catalog::registry;
-use crate::node::role::let_nodes_in;
+use crate::node::role::grant_connect_to_nodes;
 use crate::node::session_kind::{NODE_ROLE, is_node_session};
 use crate::schema_change::is_replaying;
 use crate::tables::replicated::own_triggers;
@@ -162,7 +162,7 @@ unsafe fn before_revoke(statement: *mut pg_sys::GrantStmt) -> Result<(), Report>
             return Err(needed("revoke rights of", "role", &node_role));
         }
     }
-    let_nodes_in()
+    grant_connect_to_nodes()
 }
 
 fn is_own_role(name: &str) -> bool {

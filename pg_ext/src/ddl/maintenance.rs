@@ -1,7 +1,6 @@
 //! VACUUM, ANALYZE, CLUSTER and REINDEX of managed tables, on the nodes that hold the rows: those of a replicated table
 //! are on every node. They commit as they go, so they run in sessions of their own and not in the user's transaction;
 //! an ANALYZE within one is sent to the transaction's own participants.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::ptr::null_mut;
@@ -45,6 +44,7 @@ pub struct MaintainedHere {
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn is_concurrent(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::AlterTableType::{AT_DetachPartition, AT_DetachPartitionFinalize};
     // SAFETY: the cast follows the tag; DETACH has a PartitionCmd.
@@ -81,6 +81,7 @@ pub fn on_every_node(statement: String, subject: Subject) -> Result<Step, Report
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement: VACUUM, CLUSTER or REINDEX.
+#[allow(unsafe_code)]
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt, at_top: bool) -> Result<Step, Report> {
     if is_node_session() || registry()?.members().len() < 2 {
         return Ok(Step::Pass);
@@ -120,6 +121,7 @@ impl Managed<'_> {
 type Named<'a> = (*mut pg_sys::VacuumRelation, Option<Managed<'a>>);
 
 /// SAFETY: `statement` is that of `pstmt`.
+#[allow(unsafe_code)]
 unsafe fn vacuum(
     pstmt: *mut pg_sys::PlannedStmt,
     statement: *mut pg_sys::VacuumStmt,
@@ -152,6 +154,7 @@ unsafe fn vacuum(
 /// statistics of the tables as a whole come last.
 ///
 /// SAFETY: `pstmt` is a VACUUM, `named` its relations.
+#[allow(unsafe_code)]
 unsafe fn vacuum_alone(
     pstmt: *mut pg_sys::PlannedStmt,
     named: &[Named<'_>],
@@ -193,6 +196,7 @@ unsafe fn vacuum_alone(
 /// given the names of its own partitions and copies.
 ///
 /// SAFETY: options and relations of an ANALYZE.
+#[allow(unsafe_code)]
 unsafe fn analyze_within(
     options: *mut pg_sys::List,
     named: &[Named<'_>],
@@ -225,11 +229,13 @@ unsafe fn analyze_within(
 }
 
 /// SAFETY: a valid DefElem.
+#[allow(unsafe_code)]
 unsafe fn name_of(option: *mut pg_sys::DefElem) -> String {
     // SAFETY: `option` is a valid DefElem.
     unsafe { text_of((*option).defname) }
 }
 
+#[allow(unsafe_code)]
 unsafe fn cluster(statement: *mut pg_sys::ClusterStmt) -> Result<Step, Report> {
     let registry = registry()?;
     // SAFETY: `statement` is the ClusterStmt that is about to run.
@@ -247,6 +253,7 @@ unsafe fn cluster(statement: *mut pg_sys::ClusterStmt) -> Result<Step, Report> {
     }
 }
 
+#[allow(unsafe_code)]
 unsafe fn reindex(statement: *mut pg_sys::ReindexStmt) -> Result<Step, Report> {
     use pg_sys::ReindexObjectType::{REINDEX_OBJECT_INDEX, REINDEX_OBJECT_TABLE};
     let registry = registry()?;
@@ -298,7 +305,7 @@ impl MaintainedHere {
         if self.is_in_transaction {
             self.elsewhere.iter().try_for_each(|(node, statement)| {
                 let statement = statement.clone();
-                peers::tell(
+                peers::send_command(
                     &[*node],
                     &NodeCommand::Run { statement, settings: Vec::new(), is_partial: true },
                 )
@@ -360,6 +367,7 @@ impl Sent {
 }
 
 /// Runs `SET shardman.maintain` from another node.
+#[allow(unsafe_code)]
 pub fn receive(value: &str) -> Result<Step, Report> {
     let unreadable = |detail: String| {
         let violation = PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION;
@@ -418,6 +426,7 @@ pub fn receive(value: &str) -> Result<Step, Report> {
 }
 
 /// Restores the user and pops the snapshot after another node's maintenance statement.
+#[allow(unsafe_code)]
 pub fn end_received() {
     node_session::end_maintenance();
     // SAFETY: a snapshot is popped only if one is active; VACUUM and some other statements have popped it already.
@@ -432,6 +441,7 @@ pub fn end_received() {
 /// become empty, which would mean every table there is.
 ///
 /// SAFETY: `statement` is a valid VacuumStmt that may be modified.
+#[allow(unsafe_code)]
 unsafe fn only_local_leaves(
     statement: *mut pg_sys::VacuumStmt,
     registry: &Registry,
@@ -463,12 +473,14 @@ unsafe fn only_local_leaves(
 }
 
 /// SAFETY: null or a valid RangeVar.
+#[allow(unsafe_code)]
 unsafe fn sharded(registry: &Registry, range: *mut pg_sys::RangeVar) -> Option<&ShardedTable> {
     // SAFETY: `range` is null or a valid RangeVar.
     unsafe { relation_of(range) }.and_then(|rel| registry.table_of(rel))
 }
 
 /// SAFETY: null or a valid RangeVar.
+#[allow(unsafe_code)]
 unsafe fn managed(registry: &Registry, range: *mut pg_sys::RangeVar) -> Option<Managed<'_>> {
     // SAFETY: `range` is null or a valid RangeVar.
     unsafe { relation_of(range) }.and_then(|rel| managed_of(registry, rel))
@@ -524,6 +536,7 @@ fn leaves_of(
 }
 
 /// SAFETY: `named` points to the VacuumRelations of a running statement.
+#[allow(unsafe_code)]
 unsafe fn print_managed(named: &[Named<'_>]) -> String {
     let tables = named.iter().filter_map(|(item, table)| {
         // SAFETY: `item` is a valid VacuumRelation, and `va_cols` is a list of Strings.
@@ -534,6 +547,7 @@ unsafe fn print_managed(named: &[Named<'_>]) -> String {
 }
 
 /// SAFETY: NIL or a list of name strings.
+#[allow(unsafe_code)]
 unsafe fn print_columns(columns: *mut pg_sys::List) -> String {
     // SAFETY: `columns` is NIL or a list of Strings.
     let names: Vec<_> = unsafe {
@@ -545,6 +559,7 @@ unsafe fn print_columns(columns: *mut pg_sys::List) -> String {
 }
 
 /// SAFETY: NIL or a list of DefElem.
+#[allow(unsafe_code)]
 unsafe fn print_options(
     options: *mut pg_sys::List,
     is_meant: impl Fn(*mut pg_sys::DefElem) -> bool,

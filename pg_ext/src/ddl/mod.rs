@@ -34,10 +34,10 @@ pub mod truncate;
 
 pub use common::conversion::{check_session, storage_of};
 pub use common::create_partitions::{attach, create_from_definition};
-pub use common::partition_guard::{is_off_limits, leaf_by_hand};
+pub use common::partition_guard::{direct_change_error, is_off_limits};
 pub use common::step::{Finish, Reach, Received, Step};
 pub use drop::cascade::{before_drop, enter};
-pub use foreign_keys::enforce_from_now_on;
+pub use foreign_keys::enforce_without_validation;
 pub use large_objects::{after_large_object, explain_missing_large_object};
 pub use lock::missed::check_missed_locks;
 pub use objects::fields::check_field_change;

@@ -1,5 +1,4 @@
 //! `DROP EXTENSION shardman` and `ALTER EXTENSION shardman`.
-#![allow(unsafe_code)]
 
 use pg::lists::cells;
 use pg::relation::printed_name;
@@ -17,6 +16,7 @@ const NAME: &str = "shardman";
 ///
 /// # Safety
 /// `statement` is a valid DropStmt.
+#[allow(unsafe_code)]
 pub unsafe fn is_dropped(statement: *mut pg_sys::DropStmt) -> bool {
     // SAFETY: `statement` is a valid DropStmt; extensions are named by strings.
     unsafe {

@@ -16,7 +16,7 @@ use super::sequences::{SequenceChange, managed_sequences_of, restart_of};
 use crate::catalog::relation::{changed_concurrently, is_leaf_schema};
 use crate::catalog::{queries, registry};
 use crate::node::session_kind::is_node_session;
-use crate::schema_change::table_locks::keep_off_for_truncate;
+use crate::schema_change::table_locks::lock_for_truncate;
 use crate::tables::unique;
 
 /// The work of a running TRUNCATE that is due before a user's AFTER trigger can insert rows.
@@ -114,7 +114,7 @@ unsafe fn lock_sharded_tables(statement: &pg_sys::TruncateStmt) -> Result<(), Re
         if tables.is_empty() {
             return Ok(());
         }
-        tables.iter().copied().try_for_each(keep_off_for_truncate)?;
+        tables.iter().copied().try_for_each(lock_for_truncate)?;
         locked.extend(tables);
     }
 }

@@ -1,5 +1,4 @@
 //! What the wrapper asks of the cluster, answered from this node's catalogues.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster::metadata::LogVersion;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, REMOTE_SCHEMA};
-use cluster::txn::{Gid, SECOND_PHASE_TIMEOUT, TransactionName, WAIT_BESIDE_REPLICAS};
+use cluster::txn::{Gid, LOST_NODE_COMMIT_TIMEOUT, SECOND_PHASE_TIMEOUT, TransactionName};
 use cluster::{Credential, NodeId, PartitionNumber, TableId};
 use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey};
 use pg::{OrRaise, Report, syscache};
@@ -66,6 +65,7 @@ impl ClusterMap for Catalogs {
         Ok(node)
     }
 
+    #[allow(unsafe_code)]
     fn family_of_leaf(&self, relid: pg_sys::Oid) -> Option<Family> {
         self.node_of_leaf(relid).ok()??;
         let name = syscache::relation_name(relid);
@@ -116,6 +116,7 @@ impl ClusterMap for Catalogs {
         Ok(registry.nodes_by_remainder(group))
     }
 
+    #[allow(unsafe_code)]
     unsafe fn note_started(&self, part: *mut pg_sys::QueryDesc) -> Result<(), Report> {
         // SAFETY: the caller has started the executor.
         unsafe { row_moves::watch(part) }
@@ -271,7 +272,7 @@ impl ClusterMap for Catalogs {
 
     fn leave_to_recovery(&self, deadline: Instant) -> bool {
         let sooner = match replicas::are_received() {
-            true => SECOND_PHASE_TIMEOUT - WAIT_BESIDE_REPLICAS,
+            true => SECOND_PHASE_TIMEOUT - LOST_NODE_COMMIT_TIMEOUT,
             false => Duration::ZERO,
         };
         gate::await_settlement(gate::note_incident(), deadline - sooner)

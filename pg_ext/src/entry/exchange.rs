@@ -1,5 +1,4 @@
 //! The functions by which nodes exchange rows: see `fdw::node_statement`.
-#![allow(unsafe_code)]
 
 use cluster::sharding::Exchange;
 use cluster::{NodeId, TableId};
@@ -12,6 +11,7 @@ use crate::node::session_kind::is_node_session;
 
 const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_scatter_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -19,6 +19,7 @@ pub extern "C-unwind" fn pg_finfo_scatter_wrapper() -> &'static pg_sys::Pg_finfo
 }
 
 /// The transition function of `shardman.scatter`: its arguments are of any types.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn scatter_wrapper(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
@@ -26,6 +27,7 @@ pub unsafe extern "C-unwind" fn scatter_wrapper(call: pg_sys::FunctionCallInfo) 
     unsafe { node_statement::scatter(call) }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_scattered_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -33,6 +35,7 @@ pub extern "C-unwind" fn pg_finfo_scattered_wrapper() -> &'static pg_sys::Pg_fin
 }
 
 /// The final function of `shardman.scatter`.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn scattered_wrapper(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
@@ -40,6 +43,7 @@ pub unsafe extern "C-unwind" fn scattered_wrapper(call: pg_sys::FunctionCallInfo
     unsafe { node_statement::finish_scattering(call) }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_exchanged_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -47,6 +51,7 @@ pub extern "C-unwind" fn pg_finfo_exchanged_wrapper() -> &'static pg_sys::Pg_fin
 }
 
 /// `shardman.exchanged(…)`: runs only where no plan node stands in its place.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn exchanged_wrapper(
@@ -62,6 +67,7 @@ pub unsafe extern "C-unwind" fn exchanged_wrapper(
 }
 
 /// Names a new exchange.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn begin_exchange(colocation_group: i64) -> String {
     let mut id = [0u8; 8];
@@ -83,6 +89,7 @@ fn id_of(exchange: &str) -> u64 {
 }
 
 /// The rows of an exchange that this server keeps for a node, in blocks.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn kept_rows(
     exchange: &str,

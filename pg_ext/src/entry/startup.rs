@@ -3,7 +3,7 @@
 use pg::shared_memory::Area;
 
 use crate::ha::replicas;
-use crate::node::backend_slot::PLACES;
+use crate::node::backend_slot::BACKEND_SLOTS;
 use crate::node::serving::SERVING_STATE;
 use crate::node::{outages, unconfirmed_commits};
 use crate::tables::row_log::progress::ROW_LOGS;
@@ -13,7 +13,7 @@ use crate::txn::gate;
 
 /// Everything of ours in shared memory.
 pub static AREAS: [&(dyn Area + Sync); 11] = [
-    &PLACES,
+    &BACKEND_SLOTS,
     &COUNTERS,
     &SERVING_STATE,
     &ROW_LOGS,

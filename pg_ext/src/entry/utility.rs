@@ -24,7 +24,7 @@ use crate::ddl::drop::{self, cascade};
 use crate::ddl::index::{concurrently, create, jobs};
 use crate::ddl::lock::{missed, views};
 use crate::ddl::logical_replication::{publications, subscriptions};
-use crate::ddl::propagation::{carry, named_together};
+use crate::ddl::propagation::{carry, relation_lists};
 use crate::ddl::restore::{pg_dump, pg_upgrade};
 use crate::ddl::roles::node_role;
 use crate::ddl::sequences::{self, options};
@@ -88,7 +88,7 @@ unsafe fn decide(
     if !aborted
         && OwnWork::is_going_on()
         // SAFETY: `pstmt` holds a valid utility statement.
-        && let Some(step) = unsafe { named_together::shorten(pstmt) }?
+        && let Some(step) = unsafe { relation_lists::shorten(pstmt) }?
     {
         return Ok(step);
     }
@@ -188,7 +188,7 @@ unsafe fn step_for(
             NodeTag::T_PrepareStmt => prepare(statement.cast()).map(|()| Step::Pass),
             NodeTag::T_TransactionStmt => {
                 if at_top && is_node_session() {
-                    forwarded_time::take_over();
+                    forwarded_time::use_forwarded_start();
                     end_of_transaction(statement.cast())?;
                 }
                 Ok(begin_of_transaction(statement.cast(), at_top))
@@ -235,7 +235,7 @@ unsafe fn step_for(
             NodeTag::T_CreateForeignTableStmt => {
                 partition_guard::check(statement)?;
                 let create = statement.cast::<pg_sys::CreateForeignTableStmt>();
-                create_table::refuse_partition_by_hand(&raw mut (*create).base)?;
+                create_table::refuse_managed_parent(&raw mut (*create).base)?;
                 carry::before(pstmt, query, context)
             }
             NodeTag::T_CreateForeignServerStmt => match polarx_server::before(statement.cast())? {
@@ -416,9 +416,9 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
                         while let (Some(name), Some(value)) = (texts.next(), texts.next()) {
                             settings.push((name, value));
                         }
-                        effective_user::stay(&value, settings)?;
+                        effective_user::keep_for_session(&value, settings)?;
                     } else {
-                        node_session::search(&path.to_string_lossy())?;
+                        node_session::use_senders_search_path(&path.to_string_lossy())?;
                     }
                 }
             }

@@ -1,10 +1,10 @@
 //! The wrapper's SQL-callable functions.
-#![allow(unsafe_code)]
 
 use fdw::session;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_fdw_handler_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -13,6 +13,7 @@ pub extern "C-unwind" fn pg_finfo_fdw_handler_wrapper() -> &'static pg_sys::Pg_f
 }
 
 /// `shardman.fdw_handler()`: no Rust type stands for `fdw_handler`.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn fdw_handler_wrapper(

@@ -1,24 +1,19 @@
 //! A transaction that waits for a job which waits for that transaction. No deadlock detector sees
 //! this, because waiting for a job is not a lock wait.
-#![allow(unsafe_code)]
 
-use pg::transaction;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::jobs::{Job, JobId, JobKind, JobStatus, Jobs};
 use cluster::{NodeId, TableId};
 use fdw::session;
-use pg::Report;
 use pg::relation::printed_name;
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 
 use super::order::{moves_of, older_job};
 use crate::catalog::{queries, registry};
 use crate::node::identity::my_identity;
-
-/// Interval of a client's checks whether its job waits for it. Two must agree, since a job may be about to start or
-/// end.
-pub const JOB_DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::JOB_DEADLOCK_CHECK_INTERVAL;
 
 /// The types of this transaction's own locks for which others wait: `virtualxid` for concurrent index
 /// builds, `transactionid` for the creation of a slot. A process that waits for a row instead has a

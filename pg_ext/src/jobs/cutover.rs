@@ -1,5 +1,4 @@
 //! The short transaction, on all nodes, that ends a long job.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -18,7 +17,7 @@ const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
 /// granted in time, or a partition is being moved.
 pub fn run_as(owner: &str, sql: &str) -> Result<(), Report> {
     let _acting = ActingAs::user(role_of(owner)?);
-    give_up_locks_soon()?;
+    set_short_lock_timeout()?;
     PgTryBuilder::new(|| Ok(Spi::run(sql)?))
         .catch_when(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, |error| {
             let mut report = Report::from(error);
@@ -29,6 +28,7 @@ pub fn run_as(owner: &str, sql: &str) -> Result<(), Report> {
 }
 
 /// The role that a job belongs to.
+#[allow(unsafe_code)]
 pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
     let name = CString::new(owner).unwrap_or_default();
     // SAFETY: `name` is a C string that outlives the call.
@@ -41,7 +41,7 @@ pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
 }
 
 /// Sets a short `lock_timeout` for the current transaction on all active nodes.
-pub fn give_up_locks_soon() -> Result<(), Report> {
+pub fn set_short_lock_timeout() -> Result<(), Report> {
     let me = my_identity()?.node_id;
     let registry = registry()?;
     let others = registry.members().iter().filter(|member| member.is_active && member.id != me);

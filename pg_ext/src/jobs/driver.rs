@@ -16,16 +16,10 @@ use super::kind::{KindOf, Next};
 use super::order::{older_job, waits_for};
 use super::{errors, log};
 use crate::node::log_client::ask_log;
-
-/// How long a job's worker or client waits in one request for new entries of the metadata log.
-pub const JOB_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before a job's step or task is retried after a transient error. It doubles with each failure.
-pub const JOB_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest delay before a job's step or task is retried.
-pub const JOB_MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
+use crate::timeouts::{JOB_LOG_WAIT_TIMEOUT, JOB_MAX_RETRY_INTERVAL, JOB_RETRY_INTERVAL};
 
 /// A job that this worker drives, with the metadata that it has read last.
-pub struct Driving {
+pub struct JobDriver {
     job: Job,
     metadata: Metadata,
     index: LogIndex,
@@ -33,7 +27,7 @@ pub struct Driving {
 
 /// Drives a job to its end, or until the log has given it to somebody else.
 pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
-    let Some(mut driving) = Driving::take(id, attempt)? else { return Ok(()) };
+    let Some(mut driving) = JobDriver::take(id, attempt)? else { return Ok(()) };
     let kind = kind_of(&driving.job.kind);
     let mut pause = JOB_RETRY_INTERVAL;
     loop {
@@ -84,7 +78,7 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
     }
 }
 
-impl Driving {
+impl JobDriver {
     /// Waits until this node has applied the claim of `attempt`. `None` if the job is gone or was claimed again.
     fn take(id: JobId, attempt: u64) -> Result<Option<Self>, Report> {
         let mut index = LogIndex(0);
@@ -96,7 +90,7 @@ impl Driving {
                 Some(job) if job.attempt > attempt => return Ok(None),
                 Some(job) if job.attempt == attempt => {
                     let job = job.clone();
-                    return Ok(Some(Driving { job, metadata, index }));
+                    return Ok(Some(JobDriver { job, metadata, index }));
                 }
                 Some(_) => {}
             }

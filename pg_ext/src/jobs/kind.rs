@@ -5,8 +5,8 @@ use cluster::jobs::{JobId, JobKind};
 use cluster::sharding::{LEAF_SCHEMA, REPLICA_SCHEMA};
 use pg::Report;
 
-use super::driver::Driving;
-use super::task::Tasking;
+use super::driver::JobDriver;
+use super::task::RunningTask;
 
 /// How a step ended.
 pub enum Next {
@@ -17,16 +17,16 @@ pub enum Next {
 }
 
 /// A kind of job. Everything here may be interrupted at any point and is called
-/// again, on this node or another: it goes on from what [`Driving::state`] says
+/// again, on this node or another: it goes on from what [`JobDriver::state`] says
 /// and looks at what is there rather than trust what it remembers.
 ///
 /// After a transient error the call is repeated. Any other error fails the job, or the task.
 pub trait Kind {
     /// Performs the next step. Called outside of a transaction.
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report>;
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report>;
 
     /// Undoes the steps after a failure or a cancel. Called outside of a transaction, and again after any error.
-    fn clean_up(&self, _driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, _driving: &mut JobDriver) -> Result<Next, Report> {
         Ok(Next::Finished(String::new()))
     }
 
@@ -37,7 +37,7 @@ pub trait Kind {
     }
 
     /// Performs this node's task and returns a summary for users. Called outside of a transaction.
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         Err(tasking.unknown())
     }
 }

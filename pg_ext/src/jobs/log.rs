@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use crate::node::log_client;
+use crate::node::log_client::unexpected_answer;
 
 /// The result of a proposal.
 pub struct Proposed {
@@ -27,13 +28,13 @@ pub fn propose(command: JobCommand) -> Result<Proposed, Report> {
                 Outcome::Job(answer) => Ok(Some(answer)),
                 Outcome::Refused(Refusal::Job(refusal)) => Err(refusal),
                 Outcome::Refused(other) => {
-                    return Err(unexpected_response().detail(other.to_string()));
+                    return Err(unexpected_answer().detail(other.to_string()));
                 }
                 _ => Ok(None),
             };
             Ok(Proposed { index, answer })
         }
-        _ => Err(unexpected_response()),
+        _ => Err(unexpected_answer()),
     }
 }
 
@@ -57,10 +58,4 @@ pub fn refused(refusal: JobRefusal) -> Report {
 pub fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
-}
-
-/// The error for a response of the metadata worker that does not match the request.
-pub fn unexpected_response() -> Report {
-    let code = PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION;
-    Report::new(code, "the metadata worker gave an unexpected answer")
 }

@@ -23,8 +23,8 @@ pub mod submit;
 pub mod task;
 pub mod top_level;
 
-pub use cutover::{give_up_locks_soon, role_of, run_as};
+pub use cutover::{role_of, run_as, set_short_lock_timeout};
 pub use errors::is_transient;
 pub use log::now;
 pub use submit::{run, submit, submit_and_wait, submit_as, wait};
-pub use task::Tasking;
+pub use task::RunningTask;

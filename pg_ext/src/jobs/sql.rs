@@ -1,5 +1,4 @@
 //! The SQL-callable functions of jobs.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -10,12 +9,13 @@ use pg::{OrRaise, Report, compat, session};
 use pgrx::prelude::*;
 use raft::Request;
 
-use super::client_deadlock::{Holdings, JOB_DEADLOCK_CHECK_INTERVAL};
+use super::client_deadlock::Holdings;
 use super::order::{older_job, waits_for};
 use super::{log, submit};
 use crate::catalog::registry;
 use crate::node::identity::my_identity_if_any;
 use crate::node::log_client::{self, ask_log};
+use crate::timeouts::JOB_DEADLOCK_CHECK_INTERVAL;
 
 /// All jobs as a JSON array; empty outside of a cluster.
 #[pg_extern(sql = false)]
@@ -122,6 +122,7 @@ fn job_id(id: i64) -> JobId {
 }
 
 /// The job, if it is the current user's or of a role that it belongs to.
+#[allow(unsafe_code)]
 fn owned(id: JobId) -> Result<Job, Report> {
     let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
     let job = metadata.jobs().get(id).ok_or(JobRefusal::Unknown { id }).map_err(log::refused)?;

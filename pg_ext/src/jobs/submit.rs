@@ -1,5 +1,4 @@
 //! Submitting a job and waiting for it.
-#![allow(unsafe_code)]
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -11,11 +10,11 @@ use pg::{Report, transaction};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
-use super::driver::JOB_LOG_WAIT_TIMEOUT;
 use super::{errors, log};
 use crate::node::identity::my_identity;
-use crate::node::log_client::ask_log;
+use crate::node::log_client::{self, ask_log};
 use crate::node::role::random_hex;
+use crate::timeouts::JOB_LOG_WAIT_TIMEOUT;
 
 /// How often a submission with an unknown outcome is proposed. Its key prevents duplicates.
 const PROPOSALS: usize = 3;
@@ -47,7 +46,7 @@ pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Res
             wait_until_applied(proposed.index)?;
             Ok(id)
         }
-        _ => Err(log::unexpected_response()),
+        _ => Err(log_client::unexpected_answer()),
     }
 }
 
@@ -101,6 +100,7 @@ pub fn wait_checking(
 ///
 /// Ends the current transaction and begins another: the statement must have
 /// been found to be alone.
+#[allow(unsafe_code)]
 pub fn submit_and_wait(kind: JobKind) -> Result<(), Report> {
     let id = submit(kind)?;
     // SAFETY: the statement is alone in its transaction, so it may commit as PostgreSQL's concurrent commands do. The

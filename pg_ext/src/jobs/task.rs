@@ -1,24 +1,23 @@
 //! A node's task.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::jobs::{Job, JobCommand, JobId, TaskStatus};
 use cluster::{LogIndex, NodeId};
 use pg::{Report, transaction, wait};
 use pgrx::prelude::*;
 
-use super::driver::{JOB_LOG_WAIT_TIMEOUT, JOB_MAX_RETRY_INTERVAL, JOB_RETRY_INTERVAL};
 use super::kind::KindOf;
 use super::{errors, log};
 use crate::node::identity::my_identity;
 use crate::node::log_client::ask_log;
-
-/// Minimum time between two progress reports of a job's task, each of which is an entry of the metadata log.
-const TASK_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::{
+    JOB_LOG_WAIT_TIMEOUT, JOB_MAX_RETRY_INTERVAL, JOB_RETRY_INTERVAL, TASK_PROGRESS_INTERVAL,
+};
 
 /// The task that this node is running for a job.
-pub struct Tasking {
+pub struct RunningTask {
     /// The job as of the start of the task.
     pub job: Job,
     /// This node.
@@ -31,7 +30,7 @@ pub struct Tasking {
 /// Does this node's task of a round, unless it is over.
 pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
     let me = my_identity()?.node_id;
-    let Some(tasking) = Tasking::take(id, round, me)? else { return Ok(()) };
+    let Some(tasking) = RunningTask::take(id, round, me)? else { return Ok(()) };
     let kind = kind_of(&tasking.job.kind);
     tasking.report(TaskStatus::InProgress, String::new())?;
     let mut pause = JOB_RETRY_INTERVAL;
@@ -54,7 +53,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
     }
 }
 
-impl Tasking {
+impl RunningTask {
     fn take(id: JobId, round: u64, me: NodeId) -> Result<Option<Self>, Report> {
         let (_, metadata) = ask_log(LogIndex(0), JOB_LOG_WAIT_TIMEOUT)?;
         let Some(job) = metadata.jobs().get(id).filter(|job| job.round == round) else {
@@ -64,7 +63,7 @@ impl Tasking {
             return Ok(None);
         };
         let (job, what) = (job.clone(), task.what.clone());
-        Ok(Some(Tasking { job, me, what, reported: Cell::new(None) }))
+        Ok(Some(RunningTask { job, me, what, reported: Cell::new(None) }))
     }
 
     /// Reports the task's progress, at a limited rate. Fails if the task was withdrawn; it must then end.

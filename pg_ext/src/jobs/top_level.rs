@@ -1,5 +1,4 @@
 //! Running what cannot run in a transaction, as a client's own command would.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::ptr::null_mut;
@@ -11,6 +10,7 @@ use pgrx::prelude::*;
 use crate::catalog::own_work::OwnWork;
 
 /// Runs one utility statement at top level, as this worker's user. Must be called outside of a transaction.
+#[allow(unsafe_code)]
 pub fn run(sql: &str) -> Result<(), Report> {
     let text = CString::new(sql).map_err(|_| {
         Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")

@@ -1,5 +1,4 @@
 //! Each backend's slot in shared memory, where it publishes facts about its transaction.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
@@ -15,7 +14,7 @@ use pgrx::pg_sys;
 pub const LONGEST_DETAIL: usize = 2000;
 
 /// A backend's slot in shared memory, empty if all zeroes. What an earlier process left is recognised by its pid.
-pub struct Place {
+pub struct BackendSlot {
     /// The process to which `coordinator` applies; written last.
     owner: AtomicI32,
     /// The backend that opened this session: node, process id, start.
@@ -49,7 +48,7 @@ pub struct Verdict {
     pub detail: [AtomicU8; LONGEST_DETAIL],
 }
 
-impl Place {
+impl BackendSlot {
     /// For whom the session of process `pid` works, if another node opened it.
     pub fn serves(&self, pid: i32) -> Option<Coordinator> {
         if self.owner.load(Ordering::Acquire) != pid {
@@ -87,7 +86,7 @@ impl Place {
 
 /// Records that this backend's transaction turns to a node. Called for each statement.
 pub fn coordinate(node: NodeId) {
-    let Some(place) = my_place() else { return };
+    let Some(place) = my_backend_slot() else { return };
     let transaction = compat::local_transaction_id();
     if place.transaction.load(Ordering::Relaxed) != transaction {
         place.nodes.iter().for_each(|word| word.store(0, Ordering::Relaxed));
@@ -100,7 +99,7 @@ pub fn coordinate(node: NodeId) {
 
 /// Records for whom this session works.
 pub fn serve(coordinator: Coordinator) {
-    let Some(place) = my_place() else { return };
+    let Some(place) = my_backend_slot() else { return };
     place.owner.store(0, Ordering::Release);
     let (node, pid, started) = &place.coordinator;
     node.store(coordinator.node.0, Ordering::Relaxed);
@@ -110,19 +109,21 @@ pub fn serve(coordinator: Coordinator) {
 }
 
 /// The node that has opened the session of process `pid`, if one has.
+#[allow(unsafe_code)]
 pub fn served_node(pid: i32) -> Option<NodeId> {
     // SAFETY: a guarded lookup, which gives null or a PGPROC in shared memory.
     let number = unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
         (!process.is_null()).then(|| compat::process_number(process))?
     };
-    places().get(number)?.serves(pid).map(|coordinator| coordinator.node)
+    backend_slots().get(number)?.serves(pid).map(|coordinator| coordinator.node)
 }
 
 /// How many sessions here work for the node that this one works for.
+#[allow(unsafe_code)]
 pub fn sessions_of_its_node() -> usize {
-    let node = |place: &Place, pid| place.serves(pid).map(|coordinator| coordinator.node);
-    let Some(own) = my_place().and_then(|place| node(place, my_pid())) else { return 0 };
+    let node = |place: &BackendSlot, pid| place.serves(pid).map(|coordinator| coordinator.node);
+    let Some(own) = my_backend_slot().and_then(|place| node(place, my_pid())) else { return 0 };
     let is_of_it = |at: &usize| {
         // SAFETY: the first PGPROCs are the backends', as many as there are places; what is
         // read of them may change any time.
@@ -130,9 +131,9 @@ pub fn sessions_of_its_node() -> usize {
             let process = (*pg_sys::ProcGlobal).allProcs.add(*at);
             (compat::process_number(process), (*process).pid)
         };
-        places().get(number).and_then(|place| node(place, pid)) == Some(own)
+        backend_slots().get(number).and_then(|place| node(place, pid)) == Some(own)
     };
-    (0..places().len()).filter(is_of_it).count()
+    (0..backend_slots().len()).filter(is_of_it).count()
 }
 
 /// Now, in microseconds of the Unix epoch.
@@ -146,6 +147,7 @@ pub fn my_pid() -> i32 {
 }
 
 /// When this process was started, in microseconds of the Unix epoch.
+#[allow(unsafe_code)]
 pub fn my_start() -> i64 {
     // SAFETY: reads a variable that does not change.
     unsafe { pg_sys::MyStartTimestamp + EPOCH }
@@ -161,26 +163,29 @@ pub fn cut(detail: &str) -> CString {
 }
 
 /// The slots of all backends.
-pub static PLACES: Shared<Place> =
+#[allow(unsafe_code)]
+pub static BACKEND_SLOTS: Shared<BackendSlot> =
     // SAFETY: a slot consists of atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman backends", backends) };
 
 /// The places of all backends, in the order of their PGPROCs; none before the
 /// server has started up.
-pub fn places() -> &'static [Place] {
-    PLACES.all()
+pub fn backend_slots() -> &'static [BackendSlot] {
+    BACKEND_SLOTS.all()
 }
 
 /// This backend's place; `None` in processes that run no transactions.
-pub fn my_place() -> Option<&'static Place> {
+#[allow(unsafe_code)]
+pub fn my_backend_slot() -> Option<&'static BackendSlot> {
     // SAFETY: MyProc is null or this process's PGPROC.
     unsafe {
         let process = pg_sys::MyProc;
-        if process.is_null() { None } else { places().get(compat::process_number(process)) }
+        if process.is_null() { None } else { backend_slots().get(compat::process_number(process)) }
     }
 }
 
 /// MaxBackends is known by the time that memory is asked for.
+#[allow(unsafe_code)]
 fn backends() -> usize {
     // SAFETY: reads a variable that does not change any more.
     usize::try_from(unsafe { pg_sys::MaxBackends }).unwrap_or(0)

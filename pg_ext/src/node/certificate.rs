@@ -1,5 +1,4 @@
 //! The certificate that this server shows to its clients.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use pgrx::prelude::*;
 use x509_parser::pem::Pem;
 
 /// When this server's certificate expires, in seconds since 1970; null without TLS.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn certificate_end() -> Option<i64> {
     let setting = |name: &CStr| {

@@ -5,10 +5,8 @@
 //! they are in the WAL, and a standby or a restored server has them. A node knows several and
 //! tries them in turn. All learn the next one before any asks for it, and none forgets those of
 //! before: a server that is restored from an old backup still asks for them.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
-use std::time::Duration;
 
 use cluster::Credential;
 use pg::lists::cells;
@@ -27,8 +25,7 @@ use crate::catalog::ActingAs;
 use crate::catalog::own_work::OwnWork;
 
 const SERVER: &CStr = c"shardman";
-/// The timeout for logging in to a node, and for each of its answers, while the credential is changed.
-pub const BOUND: Duration = Duration::from_secs(10);
+
 /// How many credentials a node keeps: enough for any backup that is still of use.
 const KEPT: usize = 8;
 
@@ -57,6 +54,7 @@ pub fn known_credentials() -> Result<Vec<Credential>, Report> {
 }
 
 /// The node role's user mapping for the server `shardman`, if there is one. In a transaction.
+#[allow(unsafe_code)]
 fn mapping() -> Option<*mut pg_sys::UserMapping> {
     // SAFETY: both names are C strings, a transaction is open, and the mapping is read only if it exists.
     unsafe {
@@ -70,6 +68,7 @@ fn mapping() -> Option<*mut pg_sys::UserMapping> {
 }
 
 /// The credentials that came after the one in `identity.json`.
+#[allow(unsafe_code)]
 fn later_credentials() -> Result<Vec<Credential>, Report> {
     let Some(mapping) = mapping() else { return Ok(Vec::new()) };
     // SAFETY: the options are a list of DefElem with strings.
@@ -83,6 +82,7 @@ fn later_credentials() -> Result<Vec<Credential>, Report> {
 }
 
 /// Records a credential that other nodes may ask for. With `is_asked_for`, this node asks for it from now on.
+#[allow(unsafe_code)]
 pub fn take(credential: Credential, is_asked_for: bool) -> Result<(), Report> {
     if session::is_standby() {
         // A standby receives it with the WAL of its node.
@@ -106,6 +106,7 @@ pub fn take(credential: Credential, is_asked_for: bool) -> Result<(), Report> {
     Ok(())
 }
 
+#[allow(unsafe_code)]
 fn store_credentials(known: &[Credential]) -> Result<(), Report> {
     let list: Vec<_> = known.iter().map(|it| it.0.as_str()).collect();
     let list = quote_literal(list.join(" "));
@@ -158,6 +159,7 @@ pub fn keep_secret() {
     }
 }
 
+#[allow(unsafe_code)]
 fn set_if_defined(name: &CStr, value: &CStr) {
     // SAFETY: guarded calls with valid strings, which PostgreSQL copies. Only superusers may
     // change these settings, and sessions between nodes are trusted like them.

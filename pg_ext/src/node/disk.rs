@@ -1,5 +1,4 @@
 //! The free disk space of this server.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 use std::{io, mem};
@@ -23,6 +22,7 @@ fn disk_space() -> Vec<i64> {
     }
 }
 
+#[allow(unsafe_code)]
 fn space(place: &CStr) -> io::Result<[i64; 2]> {
     // SAFETY: all-zero is a valid statvfs, which the call fills in; the path ends with a NUL.
     let found = unsafe {

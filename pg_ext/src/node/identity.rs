@@ -1,5 +1,4 @@
 //! This server's identity in its cluster.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -18,6 +17,7 @@ thread_local! {
 }
 
 /// The folder in the data directory that belongs to shardman.
+#[allow(unsafe_code)]
 pub fn folder() -> PathBuf {
     // SAFETY: DataDir is set before any library is loaded and never changed.
     let data_directory = unsafe { strings::text_of(pg_sys::DataDir) };
@@ -25,6 +25,7 @@ pub fn folder() -> PathBuf {
 }
 
 /// The system identifier of this data directory.
+#[allow(unsafe_code)]
 pub fn system_identifier() -> SystemIdentifier {
     // SAFETY: the control file is in shared memory before any backend starts.
     SystemIdentifier(unsafe { pg_sys::GetSystemIdentifier() })

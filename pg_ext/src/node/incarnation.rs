@@ -3,7 +3,6 @@
 //!
 //! An incarnation is recorded in a file before any transaction can carry its number, so that a data directory knows
 //! which ones it has had. A restored copy of it does not know those that came after the copy was made.
-#![allow(unsafe_code)]
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -30,6 +29,7 @@ static PRESENT: AtomicU64 = AtomicU64::new(0);
 static mut PREVIOUS: pg_sys::shmem_startup_hook_type = None;
 
 /// Has an incarnation begin whenever shared memory is made.
+#[allow(unsafe_code)]
 pub fn install() {
     // SAFETY: hooks are set while the postmaster loads libraries.
     unsafe {
@@ -110,7 +110,7 @@ pub fn is_remembered(incarnation: Incarnation) -> io::Result<bool> {
 
 /// Records the current incarnation if that failed at the server's start: the metadata log must not know one that this
 /// data directory does not.
-pub fn ensure_entered() -> io::Result<()> {
+pub fn ensure_incarnation_recorded() -> io::Result<()> {
     let incarnation = current_incarnation().0;
     if read_incarnations()?.contains(&incarnation) {
         Ok(())
@@ -120,6 +120,7 @@ pub fn ensure_entered() -> io::Result<()> {
 }
 
 /// The startup hook of shared memory, which begins an incarnation. A frame without destructors.
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn at_shmem_startup() {
     // SAFETY: the hook that was there before; nothing here has a destructor.
     unsafe {

@@ -1,5 +1,4 @@
 //! A backend's client of the metadata log, which it reaches through this node's metadata worker.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::io::{ErrorKind, Read, Write};
@@ -17,9 +16,7 @@ use raft::{
 };
 
 use super::identity;
-
-/// How long a backend waits for the metadata worker's answer: longer than the worker itself allows any request.
-const METADATA_REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+use crate::timeouts::METADATA_REQUEST_TIMEOUT;
 
 /// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
@@ -62,7 +59,7 @@ pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report>
 
 /// Sends a request whose answer nobody waits for; it may get lost. Raises
 /// nothing: transaction callbacks call it.
-pub fn tell(request: &Request) {
+pub fn send_without_waiting(request: &Request) {
     let Ok(bytes) = encode_request(request) else { return };
     let kept =
         CONNECTION.try_with(|connection| connection.try_borrow_mut().ok()?.take()).ok().flatten();
@@ -110,6 +107,7 @@ impl Connection {
     }
 
     /// Waits for the socket; raises what CHECK_FOR_INTERRUPTS raises.
+    #[allow(unsafe_code)]
     fn wait(&self, direction: u32, deadline: Instant) -> std::io::Result<()> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {

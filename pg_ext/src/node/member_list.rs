@@ -1,18 +1,13 @@
 //! Waiting until this node's catalogues show what the log has decided.
-#![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use pg::{Report, syscache, wait};
 use pgrx::prelude::*;
 
 use crate::catalog::{forget_registry, registry};
-
-/// How long a backend waits for this node's catalogues to show a decision of the metadata log.
-const CATALOG_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a backend polls the catalogues for a decision of the log: the applier's commit wakes nobody.
-const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
+use crate::timeouts::{CATALOG_APPLY_TIMEOUT, CATALOG_POLL_INTERVAL};
 
 /// Waits until `shardman.node` of this server has the node.
 pub fn wait_until_listed(node: NodeId) -> Result<(), Report> {
@@ -28,6 +23,7 @@ pub fn wait_until_active(node: NodeId) -> Result<(), Report> {
 }
 
 /// Polls `condition` with a fresh snapshot until it holds. The wait has a timeout and can be canceled.
+#[allow(unsafe_code)]
 pub fn wait_until(
     mut condition: impl FnMut() -> Result<bool, Report>,
     what: &str,

@@ -5,7 +5,6 @@
 //! timeline; one that is started from a base backup keeps its label. What was so when this
 //! node last took part is in a file: if it is otherwise now, the data directory was made
 //! from a copy, which has the file, too.
-#![allow(unsafe_code)]
 
 use std::io;
 
@@ -56,12 +55,14 @@ fn parse_history_line(line: &str) -> Option<WalPosition> {
 }
 
 /// Where the server's WAL ends now.
+#[allow(unsafe_code)]
 pub fn written() -> WalPosition {
     // SAFETY: the function takes no pointer, and only reads the WAL's state in shared memory.
     WalPosition { timeline: timeline(), lsn: unsafe { pg_sys::GetXLogInsertRecPtr() } }
 }
 
 /// The timeline that the server writes. Must not be called during recovery.
+#[allow(unsafe_code)]
 pub fn timeline() -> u32 {
     // SAFETY: the function takes no pointer, and only reads the WAL's state in shared memory.
     unsafe { pg_sys::GetWALInsertionTimeLine() }

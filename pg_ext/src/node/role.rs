@@ -39,11 +39,11 @@ pub fn set_credential(credential: &Credential) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let _own_work = OwnWork::begin();
     Spi::run(&format!("ALTER ROLE shardman_node PASSWORD {verifier}"))?;
-    let_nodes_in()
+    grant_connect_to_nodes()
 }
 
 /// Grants CONNECT to the node role itself, whatever privileges PUBLIC has.
-pub fn let_nodes_in() -> Result<(), Report> {
+pub fn grant_connect_to_nodes() -> Result<(), Report> {
     let database = quote_identifier(&settings::database());
     let _acting = ActingAs::owner_of_the_catalogs();
     let _own_work = OwnWork::begin();

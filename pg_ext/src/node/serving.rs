@@ -1,7 +1,6 @@
 //! Whether this node may serve managed tables: it has applied everything that
 //! was decided before it was started, or while it was down, and it has not been
 //! cut off since.
-#![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -23,20 +22,10 @@ use crate::catalog::own_work::is_own_work;
 use crate::catalog::registry;
 use crate::catalog::relation::is_leaf_schema;
 use crate::settings;
-
-/// How long a statement waits for a node that has just been started.
-const NODE_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a statement waits for this node's lease to be renewed, or its join to end: about the time that the election
-/// of a new leader takes.
-const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a statement waits for this node to apply pending schema changes, which may need the statement's locks.
-const SCHEMA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a waiting statement polls this node's serving state, which another process changes.
-const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// How long after its start a server delays all statements of clients: names that were created while it was down are
-/// unknown until it has caught up.
-const STARTUP_NAMES_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::timeouts::{
+    LEASE_WAIT_TIMEOUT, NODE_STARTUP_TIMEOUT, SCHEMA_CATCH_UP_TIMEOUT, SERVING_POLL_INTERVAL,
+    STARTUP_NAMES_TIMEOUT,
+};
 
 /// This node's serving state in shared memory; all zeroes at the server's start.
 pub struct ServingState {
@@ -124,6 +113,7 @@ fn is_of_a_client() -> bool {
     !is_own_work() && has_client()
 }
 
+#[allow(unsafe_code)]
 fn has_client() -> bool {
     // SAFETY: only this backend's main thread writes the variable.
     let is_backend = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
@@ -361,6 +351,7 @@ pub fn begin_to_serve() {
 ///
 /// # Safety
 /// `statement` is about to be started.
+#[allow(unsafe_code)]
 pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     if serves_clients() || is_own_work() || !database::in_cluster_database() {
         return Ok(());
@@ -379,6 +370,7 @@ pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> {
     use pg_sys::NodeTag;
     if serves_clients() || is_own_work() {
@@ -492,6 +484,7 @@ pub fn wait_until_confirmed() -> Result<(), Report> {
 }
 
 /// Waits, with a timeout, until this node may do everything; an error if it may not.
+#[allow(unsafe_code)]
 pub fn wait_until_served() -> Result<(), Report> {
     check_membership()?;
     let begun = Instant::now();
@@ -538,6 +531,7 @@ pub fn wait_until_served() -> Result<(), Report> {
 }
 
 /// The shared memory behind [`serving_state`].
+#[allow(unsafe_code)]
 pub static SERVING_STATE: Shared<ServingState> =
     // SAFETY: the struct consists of atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman standing", || 1) };

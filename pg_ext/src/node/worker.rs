@@ -18,9 +18,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
 use crate::settings;
-
-/// How long the postmaster waits before it restarts a permanent background worker that has ended.
-const WORKER_RESTART_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::WORKER_RESTART_INTERVAL;
 
 /// Registers a permanent worker whose main function is called `main`. Called while the library is preloaded.
 pub fn register(name: &str, main: &str) {

@@ -1,6 +1,5 @@
 //! `shardman.node_query`: a statement that runs on one node, as the caller and in the
 //! caller's transaction.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -15,6 +14,7 @@ use crate::catalog::registry;
 use crate::ddl::propagation::broadcast::{fill, not_in_a_function, rows_on};
 use crate::node::identity::my_identity;
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_node_query_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -23,6 +23,7 @@ pub extern "C-unwind" fn pg_finfo_node_query_wrapper() -> &'static pg_sys::Pg_fi
 }
 
 /// `shardman.node_query(node, statement)`.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn node_query_wrapper(
@@ -60,6 +61,7 @@ fn columns_on(node: NodeId, statement: &str) -> Result<Vec<(String, String)>, Re
 }
 
 /// The column names and types of the last command in `statement` that returns rows.
+#[allow(unsafe_code)]
 fn columns_here(statement: &str) -> Result<Vec<(String, String)>, Report> {
     let statement = CString::new(statement).map_err(|_| not_in_a_function())?;
     // SAFETY: the plan and its descriptors live until `SPI_finish`, and the results are copied before that.

@@ -1,6 +1,5 @@
 //! What another node's DDL does here, inside that node's transaction and as
 //! its effective user.
-#![allow(unsafe_code)]
 
 use cluster::ddl::NodeCommand;
 use pg::Report;
@@ -21,6 +20,7 @@ use crate::tables::row_log;
 use crate::txn::recovery;
 
 /// Carries out one command.
+#[allow(unsafe_code)]
 pub fn apply(command: NodeCommand) -> Result<(), Report> {
     // Wait without a snapshot: the sessions that this one waits for might wait for it.
     match command {
@@ -71,7 +71,7 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         NodeCommand::SetStorage { table, set, reset } => storage::apply(table, &set, &reset),
         NodeCommand::ChangeSubpart { table, change } => ranges::apply(table, &change),
         NodeCommand::ReachRowLog { log, table, position, shape } => {
-            row_log::reach(log, table, position, shape)
+            row_log::wait_for_fence(log, table, position, shape)
         }
         NodeCommand::Carry(carried) => carry::apply(&carried),
         NodeCommand::Run { statement, settings, is_partial } => {

@@ -1,6 +1,5 @@
 //! One instant of all nodes, marked in the WAL of each: `recovery_target_name` brings them
 //! back to it together.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -84,6 +83,7 @@ fn checked(name: &str) -> Result<CString, Report> {
     })
 }
 
+#[allow(unsafe_code)]
 fn write(name: &CString) {
     // SAFETY: `name` is a C string within PostgreSQL's limit, and the result is the end of an inserted record.
     unsafe { pg_sys::XLogFlush(pg_sys::XLogRestorePoint(name.as_ptr())) }

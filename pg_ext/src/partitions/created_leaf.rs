@@ -5,7 +5,6 @@
 //!
 //! A constraint that is NOT VALID is so on leaves, too. PostgreSQL takes a new table for empty, which a remote
 //! partition is not, and its planner would leave the leaf out where a condition contradicts the constraint.
-#![allow(unsafe_code)]
 
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
 use pg::relation::qualified_name;
@@ -30,6 +29,7 @@ impl CreatedLeaf {
     ///
     /// # Safety
     /// `statement` is a valid utility statement.
+    #[allow(unsafe_code)]
     pub unsafe fn of(statement: *mut pg_sys::Node) -> Option<CreatedLeaf> {
         // SAFETY: both kinds of statement begin with a CreateStmt, which names a relation.
         let leaf = unsafe {
@@ -73,6 +73,7 @@ fn keep_unvalidated(leaf: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// Whether a relation that exists has an access control list.
+#[allow(unsafe_code)]
 fn has_rights(rel: pg_sys::Oid) -> bool {
     let (cache, mut is_null) = (pg_sys::SysCacheIdentifier::RELOID as i32, false);
     // SAFETY: the relation has an entry, which is released after it was read.

@@ -9,7 +9,7 @@ use pg::rows::{self, Required};
 use pg::{Report, locks, syscache};
 use pgrx::prelude::*;
 
-use crate::catalog::relation::{find_by_name, no_such_table};
+use crate::catalog::relation::no_such_table;
 use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
 use crate::node::identity::my_identity;
 
@@ -141,11 +141,6 @@ fn find_child(
             format!("{} has no partition {partition}", printed_name(parent)),
         )
     })
-}
-
-/// A relation by schema and name.
-pub fn find(schema: &str, name: &str) -> Option<pg_sys::Oid> {
-    find_by_name(schema, name)
 }
 
 /// The owner of a relation.

@@ -1,5 +1,4 @@
 //! CREATE on the schemas of leaves, for the length of a statement.
-#![allow(unsafe_code)]
 
 use cluster::identifier::quote_identifier;
 use pg::{Report, locks, session, syscache};
@@ -46,6 +45,7 @@ impl SchemaRights {
 
 /// Waits for other transactions that have borrowed the privileges. GRANT takes no lock on a schema, and fails if
 /// another one commits meanwhile; not every borrower holds the DDL lock.
+#[allow(unsafe_code)]
 fn lock_leaf_schema() {
     // SAFETY: the name is a C string, and a missing schema raises an error.
     let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_data".as_ptr(), false) };

@@ -1,10 +1,9 @@
 //! Which user-made functions, operators, types and text search configurations do the same on every node, so that
 //! statements that call them may run there.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use fdw::session;
 use pg::compat::TEXT_SEARCH_CONFIGURATIONS;
@@ -18,9 +17,7 @@ use pgrx::prelude::*;
 
 use super::peers;
 use crate::catalog::queries;
-
-/// How long a backend trusts the other nodes' digests of an object, which may be changed there alone.
-const REMOTE_DIGEST_LIFETIME: Duration = Duration::from_secs(1);
+use crate::timeouts::REMOTE_DIGEST_LIFETIME;
 
 /// An object's kind and name, as `shardman.definition_digest` takes them.
 type Named = (&'static str, String);
@@ -42,6 +39,7 @@ thread_local! {
 }
 
 /// Registers the callbacks that clear the cache of digests. Called once, at load.
+#[allow(unsafe_code)]
 pub fn init() {
     for cache in [
         PROCOID,
@@ -62,6 +60,7 @@ pub fn init() {
     }
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn forget(_arg: pg_sys::Datum, _cache: i32, _hash: u32) {
     OWN.with(|own| {
         if let Ok(mut own) = own.try_borrow_mut() {

@@ -1,5 +1,4 @@
 //! Autonomous connections: queries on another server outside of the current transaction.
-#![allow(unsafe_code)]
 
 use std::time::{Duration, Instant};
 
@@ -107,6 +106,7 @@ impl AutonomousConnection {
 
     /// Whether the other end is this very server. A copy of it has the same system identifier, but
     /// another start time.
+    #[allow(unsafe_code)]
     pub fn leads_here(&mut self) -> Result<bool, Report> {
         let started = self.value(
             "SELECT pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.pg_postmaster_start_time()), 'hex')",

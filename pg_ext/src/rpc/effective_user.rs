@@ -12,7 +12,6 @@
 //! When a transaction fails the sender has heard so and names the user again.
 //! Should it not have, its next statement is refused: nothing ever runs as
 //! somebody else.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::ffi::c_void;
@@ -45,6 +44,7 @@ thread_local! {
 }
 
 /// Registers the callback. Called while the library is preloaded.
+#[allow(unsafe_code)]
 pub fn init() {
     // SAFETY: a plain function that only sets a flag.
     unsafe {
@@ -57,7 +57,8 @@ pub fn init() {
 }
 
 /// Makes the user that was just put in force the session-level one, with these settings.
-pub fn stay(user: &str, mut settings: Vec<Setting>) -> Result<(), Report> {
+#[allow(unsafe_code)]
+pub fn keep_for_session(user: &str, mut settings: Vec<Setting>) -> Result<(), Report> {
     let mut context = 0;
     let mut role = pg_sys::InvalidOid;
     // SAFETY: reads two variables of the backend.
@@ -100,6 +101,7 @@ pub fn is_lost() -> bool {
     STATE.get() == State::Lost
 }
 
+#[allow(unsafe_code)]
 fn put_in_force(role: pg_sys::Oid) -> Result<(), Report> {
     if IS_STALE.replace(false) {
         act_as(&NAME.with_borrow(String::clone))?;
@@ -130,11 +132,13 @@ fn lost() -> Report {
     .hint("Run the transaction again.")
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32, _hash: u32) {
     IS_STALE.set(true);
 }
 
 /// The transaction callback that keeps the effective user, or loses it at an abort. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,
@@ -147,7 +151,7 @@ pub unsafe extern "C-unwind" fn at_transaction(
     match event {
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE if forwarded_settings::have_changed() => {
             // SAFETY: these events may raise, and this frame has nothing to drop.
-            unsafe { pg::callback(|| Ok(forwarded_settings::bring_back()?)) }
+            unsafe { pg::callback(|| Ok(forwarded_settings::restore_forwarded()?)) }
         }
         XACT_EVENT_COMMIT | XACT_EVENT_PREPARE => {
             IS_IN_FORCE.set(false);

@@ -59,7 +59,7 @@ pub fn have_changed() -> bool {
 }
 
 /// Undoes what the committing transaction has set, except for the forwarded settings.
-pub fn bring_back() -> Result<(), Report> {
+pub fn restore_forwarded() -> Result<(), Report> {
     const OUTERMOST: i32 = 1;
     // SAFETY: the transaction's own level of settings is ended as an abort ends it and begun again, so that COMMIT
     // finds one. What the transaction is stays.

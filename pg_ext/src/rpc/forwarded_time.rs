@@ -1,5 +1,4 @@
 //! The start time of the client's transaction, which the coordinator forwards so that `now()` is the same on all nodes.
-#![allow(unsafe_code)]
 
 use std::cell::OnceCell;
 use std::ffi::CStr;
@@ -13,12 +12,12 @@ use crate::node::session_kind::is_known_node_session;
 
 /// Whether the name of the running portal carries the start time of the client's transaction. Raises nothing.
 #[inline]
-pub fn is_told() -> bool {
+pub fn has_forwarded_start() -> bool {
     is_known_node_session() && forwarded_start().is_some()
 }
 
 /// Makes the forwarded start time that of the current transaction.
-pub fn take_over() {
+pub fn use_forwarded_start() {
     if let Some(began) = forwarded_start() {
         pin(began, statement_start());
     }
@@ -30,6 +29,7 @@ pub fn pin_both(now: i64) {
     pin(now, now);
 }
 
+#[allow(unsafe_code)]
 fn pin(transaction: i64, statement: i64) {
     thread_local! {
         static HAS_ASSERTIONS: OnceCell<bool> = const { OnceCell::new() };
@@ -45,6 +45,7 @@ fn pin(transaction: i64, statement: i64) {
     }
 }
 
+#[allow(unsafe_code)]
 fn forwarded_start() -> Option<i64> {
     // SAFETY: null or the running portal, whose name is a C string.
     let name = unsafe { CStr::from_ptr(pg_sys::ActivePortal.as_ref()?.name) };

@@ -1,6 +1,6 @@
 //! Whether this node reaches the others.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::conninfo;
 use cluster::links::{End, Explanation, Failure, explain};
@@ -12,13 +12,7 @@ use super::autonomous::AutonomousConnection;
 use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::identity::my_identity_if_any;
-
-/// The timeout for checking this node's links to all nodes together. The caller waits a little longer.
-const ALL_LINKS_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
-/// The longest timeout for checking the link to one node.
-const LINK_CHECK_MAX_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest timeout for checking the link to one node.
-const LINK_CHECK_MIN_TIMEOUT: Duration = Duration::from_millis(300);
+use crate::timeouts::{ALL_LINKS_CHECK_TIMEOUT, LINK_CHECK_MAX_TIMEOUT, LINK_CHECK_MIN_TIMEOUT};
 
 /// Opens a new connection to each node, this one too, and explains each failure.
 #[pg_extern(sql = false)]

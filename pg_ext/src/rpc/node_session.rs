@@ -8,11 +8,9 @@
 //! names the effective user, the search path and what else the client's session has set. All of it stays in force until
 //! the transaction ends or the sender says something else, or longer if the sender says so: see `effective_user`. The
 //! sender has prepared this command, so nobody else may prepare one under a name like its own.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char};
-use std::time::Duration;
 
 use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
@@ -21,6 +19,7 @@ use super::effective_user;
 use crate::node::backend_slot;
 use crate::node::session_kind::{is_known_node_session, is_node_session};
 use crate::settings;
+use crate::timeouts::CLIENT_RECV_TIMEOUT;
 
 /// `SET shardman.effective_user TO 'name'`, or `TO 'name', 'search_path'`, or `TO
 /// 'name', 'search_path', 'stays'` for transactions to come as well, which names and
@@ -38,9 +37,6 @@ pub const SERVE: &str = "shardman.serve";
 /// `SET shardman.maintain TO '<Maintenance as JSON>'`.
 pub const MAINTAIN: &str = "shardman.maintain";
 
-/// How long a backend waits for its client in `recv()` before it falls back to PostgreSQL's own wait.
-const CLIENT_RECV_TIMEOUT: Duration = Duration::from_millis(20);
-
 thread_local! {
     /// A user is in force until [`end_maintenance`], whatever commits meanwhile.
     static IS_MAINTAINING: Cell<bool> = const { Cell::new(false) };
@@ -49,6 +45,7 @@ thread_local! {
 
 /// Whether another node itself calls a function of ours, rather than a function or a
 /// broadcast of a user's that it runs here: the call begins what was sent.
+#[allow(unsafe_code)]
 pub fn is_called_by_node(function: &str) -> bool {
     // SAFETY: null or the text of the client's message.
     let sent = unsafe {
@@ -67,6 +64,7 @@ pub fn is_called_by_node(function: &str) -> bool {
 /// PostgreSQL goes on to that wait when nothing has come for a while; a signal ends a wait
 /// in recv(), but for one that comes just before it, which is heeded so much later. For
 /// node sessions, and for those that use sharded tables.
+#[allow(unsafe_code)]
 pub fn wait_in_recv() {
     // SAFETY: only this backend's main thread writes the variable. Others send while they receive.
     let is_plain = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
@@ -96,6 +94,7 @@ pub fn begin_transaction() {
 /// Has the other node share this session among its clients after the transaction if there are few
 /// connections left, and close it if there are hardly any and that node has others. It knows when
 /// the session is idle; ended from here, a statement that is on its way would fail.
+#[allow(unsafe_code)]
 fn report_connection_shortage() {
     /// With so many sessions all clients of a node can take turns.
     const ENOUGH: usize = 4;
@@ -127,6 +126,7 @@ fn report_connection_shortage() {
 /// The first command of a transaction without BEGIN: its isolation level is
 /// the one that such a statement was sent with, whatever default a function has
 /// left behind in this session.
+#[allow(unsafe_code)]
 pub fn begin_alone() {
     // SAFETY: reads and a write of backend variables, before the transaction
     // has a snapshot: what StartTransaction does.
@@ -138,7 +138,8 @@ pub fn begin_alone() {
 }
 
 /// Sets `search_path` to the sender's.
-pub fn search(path: &str) -> Result<(), Report> {
+#[allow(unsafe_code)]
+pub fn use_senders_search_path(path: &str) -> Result<(), Report> {
     let wanted = CString::new(path).unwrap_or_default();
     // SAFETY: the setting's variable is a valid C string; strings are copied.
     unsafe {
@@ -162,6 +163,7 @@ pub fn search(path: &str) -> Result<(), Report> {
 /// From now on, and until the transaction ends, statements run as this user:
 /// as inside a SECURITY DEFINER function, so that no SET ROLE, RESET ROLE or
 /// SET SESSION AUTHORIZATION gets out of it.
+#[allow(unsafe_code)]
 pub fn act_as(user: &str) -> Result<(), Report> {
     let name = CString::new(user).map_err(|_| unknown_role(user))?;
     // SAFETY: a syscache lookup by a NUL-terminated name; then a write of two backend variables. AbortTransaction
@@ -178,6 +180,7 @@ pub fn act_as(user: &str) -> Result<(), Report> {
 
 /// Acts as `user` through the commits of VACUUM and similar commands, until [`end_maintenance`] or an abort. They run
 /// users' functions as the tables' owners and restricted, so nothing can switch the user.
+#[allow(unsafe_code)]
 pub fn maintain_as(user: &str) -> Result<(), Report> {
     effective_user::forget();
     act_as(user)?;
@@ -220,6 +223,7 @@ pub fn finish_as_user() {
 }
 
 /// Returns to the node role. Raises nothing: transaction callbacks call it.
+#[allow(unsafe_code)]
 pub fn leave_user() {
     // SAFETY: reads and writes of backend variables.
     unsafe {
@@ -233,6 +237,7 @@ pub fn leave_user() {
 }
 
 /// The transaction callback that returns a node session to the node role. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut std::ffi::c_void,

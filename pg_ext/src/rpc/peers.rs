@@ -23,7 +23,7 @@ pub fn others() -> Result<Vec<NodeId>, Report> {
 }
 
 /// Has some nodes carry out a command: sent to all of them, then waited for.
-pub fn tell(nodes: &[NodeId], command: &NodeCommand) -> Result<(), Report> {
+pub fn send_command(nodes: &[NodeId], command: &NodeCommand) -> Result<(), Report> {
     send_several_while(nodes, &[command], || Ok(()))
 }
 

@@ -1,7 +1,6 @@
 //! How far this node has brought the log's schema changes into its database.
-#![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::TokenId;
 use cluster::ddl_log::{DdlPosition, DdlTail};
@@ -12,6 +11,7 @@ use pgrx::prelude::*;
 use crate::catalog::{catalog, forget_shard_map, queries};
 use crate::node::identity::my_identity;
 use crate::node::member_list;
+use crate::timeouts::DDL_FAILURE_REPORT_DELAY;
 
 /// The last entry that is applied here, as of now.
 pub fn position() -> Result<DdlPosition, Report> {
@@ -49,6 +49,7 @@ pub fn has_applied(tail: DdlTail) -> Result<bool, Report> {
 }
 
 /// Whether the transaction's snapshot shows everything up to `tail` as done.
+#[allow(unsafe_code)]
 pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
     let rows = queries::read_with(
         // SAFETY: a transaction is open, and the snapshot is taken right before the query uses it.
@@ -61,9 +62,6 @@ pub fn is_in_snapshot(tail: DdlTail) -> Result<bool, Report> {
     )?;
     Ok(tail.position == DdlPosition(0) || !rows.is_empty())
 }
-
-/// How long a schema change waits before it reports a failure of the DDL queue, which may only be waiting for a lock.
-const DDL_FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
 
 /// Waits until everything up to `tail` is applied here; the wait has a timeout and can be canceled. The failure of an
 /// earlier change is reported soon, since others wait for the DDL lock meanwhile. `is_alone` says that this transaction
@@ -98,6 +96,7 @@ fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
 /// Lets concurrent index builds pass this transaction, which must have locked no table of a user. A build waits for the
 /// end of each transaction that it has seen with a snapshot, even a released one, and what this transaction waits for
 /// may wait for the build's table.
+#[allow(unsafe_code)]
 pub fn let_index_builds_go_on() {
     // SAFETY: `MyProc` is this backend's own PGPROC, and the calls change only this backend's state.
     unsafe {
@@ -136,6 +135,7 @@ pub fn has_marker(token: TokenId) -> Result<bool, Report> {
 
 /// Inserts the marker, which lets exactly one transaction on this node apply the change of `token`. Waits for a
 /// concurrent one, and fails if that commits. It writes heap and index directly, since no privilege is involved.
+#[allow(unsafe_code)]
 pub fn mark(token: TokenId) -> Result<(), Report> {
     let table = catalog(c"ddl_done")?;
     // SAFETY: the table exists with the extension and has exactly this column;

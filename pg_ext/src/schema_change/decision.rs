@@ -4,12 +4,11 @@
 //! complete entry the log's answer is the decision, and nothing may interrupt between it and the local commit. An
 //! intent is decided by the local commit: COMMIT and ABORT report to the log, and if that message is lost, this node's
 //! DDL queue finds out.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::TokenId;
 use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlRefusal, EntryKind};
@@ -24,12 +23,8 @@ use super::transaction::{self, Change, Phase};
 use super::{other_work, token};
 use crate::node::identity::my_identity;
 use crate::node::log_client;
+use crate::timeouts::{DDL_APPEND_RETRY_INTERVAL, DDL_APPEND_TIMEOUT};
 use crate::txn::sync_commit::wait;
-
-/// How long the append of a schema change to the metadata log is repeated while its answer is lost.
-const DDL_APPEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before a schema change is appended again: a metadata worker that is starting refuses at once.
-const DDL_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
     static HOLDS_INTERRUPTS: Cell<bool> = const { Cell::new(false) };
@@ -48,6 +43,7 @@ pub fn may_roll_back_prepared() -> bool {
 }
 
 /// The transaction callback that decides and ends a schema change. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
     match event {
@@ -76,6 +72,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
 }
 
 /// The subtransaction callback that forgets steps that were rolled back. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     aborted: pg_sys::SubTransactionId,
@@ -89,6 +86,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
 }
 
 /// Appends the transaction's schema change to the metadata log and waits for the answer.
+#[allow(unsafe_code)]
 fn decide() -> Result<(), Report> {
     let kind = if other_work::is_done() { EntryKind::Intent } else { EntryKind::Complete };
     let asked = match kind {
@@ -185,11 +183,11 @@ fn settle(change: &Change, is_committed: bool) {
         }
         // An accepted entry has released the DDL lock; otherwise no backend wants the lock any more.
         Phase::Asked => return,
-        Phase::Intended if is_committed && wait::is_unsure() => return,
+        Phase::Intended if is_committed && wait::is_commit_unconfirmed() => return,
         Phase::Intended => {
             let Ok(identity) = my_identity() else { return };
             DdlCommand::Settle { token: change.token, by: identity.node_id, is_committed }
         }
     };
-    log_client::tell(&Request::Propose(MetadataCommand::Ddl(command)));
+    log_client::send_without_waiting(&Request::Propose(MetadataCommand::Ddl(command)));
 }

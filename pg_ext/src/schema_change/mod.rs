@@ -5,6 +5,7 @@
 //! prepared there, skips what the marker says is done, and runs the rest. The rules are in `cluster::ddl_log`.
 
 pub mod applied;
+pub mod cutover_record;
 mod decision;
 pub mod dependencies;
 mod lock;
@@ -14,7 +15,6 @@ mod participants;
 mod receive;
 pub mod send;
 mod sql;
-pub mod switched;
 pub mod table_locks;
 pub mod token;
 mod transaction;

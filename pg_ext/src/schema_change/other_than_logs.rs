@@ -1,7 +1,6 @@
 //! Whether a transaction has done anything besides writing tables with logs.
 //!
 //! If it has, the log cannot bring it about alone, and its entry is an intent.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -37,6 +36,7 @@ pub fn is_done() -> bool {
 ///
 /// # Safety
 /// `statement` is about to be started, and writes.
+#[allow(unsafe_code)]
 pub unsafe fn writes_nothing_else(statement: *mut pg_sys::QueryDesc) -> bool {
     // SAFETY: `statement` has a valid plan, whose result relations index its range table from 1.
     unsafe {
@@ -60,6 +60,7 @@ pub unsafe fn writes_nothing_else(statement: *mut pg_sys::QueryDesc) -> bool {
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn is_bulk_write(statement: *mut pg_sys::Node) -> bool {
     // SAFETY: the tags name the structs.
     unsafe {

@@ -2,7 +2,6 @@
 //!
 //! What is known to be harmless is listed; anything else makes the entry an
 //! intent, which costs an entry more and is always right.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -28,6 +27,7 @@ pub fn is_done() -> bool {
 ///
 /// # Safety
 /// `statement` is a valid QueryDesc.
+#[allow(unsafe_code)]
 pub unsafe fn note_query(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: `statement` is a valid QueryDesc, and each has a planned statement.
     let changes_nothing = unsafe {
@@ -47,6 +47,7 @@ pub unsafe fn note_query(statement: *mut pg_sys::QueryDesc) {
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn note_utility(
     statement: *mut pg_sys::Node,
     context: pg_sys::ProcessUtilityContext::Type,

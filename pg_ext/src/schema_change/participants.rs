@@ -1,5 +1,4 @@
 //! Finds the nodes that take part in a schema change, and sends its commands to them.
-#![allow(unsafe_code)]
 
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
@@ -61,11 +60,12 @@ pub fn send_to_all_while(
 }
 
 /// Has every other participant carry out a command that is no change itself, so missing nodes do not run it later.
+#[allow(unsafe_code)]
 pub fn send_to_present(command: &NodeCommand) -> Result<(), Report> {
     let present = present(&missing_members()?)?;
     // SAFETY: PostgreSQL takes a new catalogue snapshot when it needs one.
     unsafe { pg_sys::InvalidateCatalogSnapshot() };
-    peers::tell(&present, command)
+    peers::send_command(&present, command)
 }
 
 /// The other members, without those that are missing.
@@ -141,6 +141,7 @@ fn node_missing(member: Option<&Member>, node: NodeId) -> Report {
     .hint("Retry when the node is back; shardman.nodes shows the state of all nodes.")
 }
 
+#[allow(unsafe_code)]
 fn search_path() -> String {
     // SAFETY: a setting that exists; the string is copied at once.
     unsafe { text_of(pg_sys::GetConfigOption(c"search_path".as_ptr(), true, false)) }

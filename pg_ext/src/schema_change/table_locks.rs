@@ -56,7 +56,7 @@ pub unsafe fn lock_of(statement: *mut pg_sys::Node, coverage: &Coverage) -> Opti
 
 /// Locks the parents of a sharded table everywhere; nothing for other tables, and for those who
 /// do not own it: PostgreSQL will refuse what they want, and they shall keep nobody waiting.
-pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
+pub fn lock_on_all_nodes(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     let Some(table) = registry()?.table_of(rel).map(|table| table.table_id) else { return Ok(()) };
     if !compat::owns_relation(rel) {
         return Ok(());
@@ -66,7 +66,7 @@ pub fn keep_off(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
 
 /// Locks the parents of a sharded table on all nodes for TRUNCATE. Statements lock partitions only when they have their
 /// snapshots, so they have to wait at the parent.
-pub fn keep_off_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
+pub fn lock_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some((table, group)) = registry()?.table_of(rel).map(|it| (it.table_id, it.group_id))
     else {
         return Ok(());
@@ -103,7 +103,7 @@ fn lock_parents(
     let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
     let mut within = SHORTEST_TRY_MS;
     loop {
-        let tried = tentatively(|| {
+        let tried = in_subtransaction(|| {
             let within = if within < LONGEST_TRY_MS { within } else { last_try_ms };
             lock_parent(table, lock, within)?;
             send(&NodeCommand::LockTable { table, lock, within })
@@ -120,7 +120,7 @@ fn lock_parents(
 }
 
 /// Runs `work` in a subtransaction, whose locks are released if it fails.
-pub fn tentatively<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+pub fn in_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     // SAFETY: the subtransaction ends on every path, and the saved context and resource owner outlive it.
     unsafe {
         let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);

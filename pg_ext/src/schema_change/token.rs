@@ -1,7 +1,6 @@
 //! Requests the DDL lock and its fencing token from the metadata log, which keeps the wait queue.
 //!
 //! Nothing is locked while a backend waits. Its slot in shared memory shows the wait to the deadlock detectors.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -15,15 +14,13 @@ use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
 use crate::catalog::registry;
-use crate::node::backend_slot::{self, my_place, places};
+use crate::node::backend_slot::{self, backend_slots, my_backend_slot};
 use crate::node::identity::my_identity;
 use crate::node::incarnation::current_incarnation;
 use crate::node::log_client::{self, log_error};
 use crate::node::serving::next_request;
+use crate::timeouts::DDL_LOCK_REQUEST_INTERVAL;
 
-/// How often a waiting backend repeats its request for the DDL lock: the log forgets the requests of a node that was
-/// marked down, and without a majority there is no wait queue.
-const DDL_LOCK_REQUEST_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a request is repeated whose outcome is unknown.
 const ATTEMPTS: u32 = 3;
 
@@ -32,6 +29,7 @@ thread_local! {
 }
 
 /// Waits for the DDL lock, which is granted in the order of the requests. Obeys cancel and `lock_timeout`.
+#[allow(unsafe_code)]
 pub fn take() -> Result<(TokenId, DdlTail), Report> {
     let node = my_identity()?.node_id;
     if registry()?.member(node).is_some_and(|member| member.is_witness) {
@@ -121,7 +119,7 @@ fn wait_for_grant(
 
 /// Publishes this backend's request in its slot. `since` is 0 once it holds the DDL lock.
 fn publish_request(request: u64, since: i64) {
-    if let Some(place) = my_place() {
+    if let Some(place) = my_backend_slot() {
         place.ddl_since.store(since, Ordering::SeqCst);
         place.ddl_request.store(request, Ordering::SeqCst);
     }
@@ -138,14 +136,14 @@ pub fn leave_wait_queue() {
         clear_request();
         // If this message is lost, the node releases the lock when it finds that no backend wants it.
         let leave = DdlCommand::LeaveLine { holder };
-        log_client::tell(&Request::Propose(MetadataCommand::Ddl(leave)));
+        log_client::send_without_waiting(&Request::Propose(MetadataCommand::Ddl(leave)));
     }
 }
 
 /// Whether a backend of this server still wants what it asked for. Also called
 /// from other threads than PostgreSQL's.
 pub fn is_wanted(request: u64) -> bool {
-    places().iter().any(|place| place.ddl_request.load(Ordering::SeqCst) == request)
+    backend_slots().iter().any(|place| place.ddl_request.load(Ordering::SeqCst) == request)
 }
 
 fn several_majors(refusal: &DdlRefusal) -> Report {

@@ -1,6 +1,6 @@
 //! Nodes that a client's schema change cannot reach, and that may be serving clients of their own.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::metadata::NodeState;
 use cluster::{LogIndex, NodeId};
@@ -9,11 +9,7 @@ use pgrx::prelude::*;
 
 use crate::node::log_client::ask_log;
 use crate::settings;
-
-/// The time that a schema change allows for an election, from which a new leader counts `shardman.node_timeout`.
-const LEADER_ELECTION_ALLOWANCE: Duration = Duration::from_secs(10);
-/// The longest pause between a schema change's attempts to connect to an unreachable node.
-const UNREACHABLE_NODE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::{LEADER_ELECTION_ALLOWANCE, UNREACHABLE_NODE_RETRY_INTERVAL};
 
 /// Waits until none of the `missing` nodes would go on with the old schema; the wait has a timeout and can be canceled.
 /// A node that is marked down has no lease. One that is reachable again learns of the change from the log, and stops

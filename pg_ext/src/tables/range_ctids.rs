@@ -86,7 +86,7 @@ struct Rewriter {
 ///
 /// # Safety
 /// `query` is valid and just analysed.
-pub unsafe fn tell_rows_apart(query: *mut pg_sys::Query) -> Result<(), Report> {
+pub unsafe fn disambiguate_ctids(query: *mut pg_sys::Query) -> Result<(), Report> {
     // SAFETY: `query` is an analysed query tree; `names` outlives the call.
     unsafe {
         if !has_partitioned_leaf(query) {

@@ -38,7 +38,7 @@ macro_rules! trigger_function {
                     Ok($body(data)?)
                 });
                 // Process the reports of rows that foreign keys have changed on other nodes.
-                fdw::take_up_alone();
+                fdw::process_reports_now();
             }
             // Values may pass between those rows and this node's, whose triggers are yet to fire.
             unique::leave_to_statement();

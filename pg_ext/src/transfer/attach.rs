@@ -1,5 +1,4 @@
 //! Making a copy a partition of its sharded table.
-#![allow(unsafe_code)]
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
@@ -11,8 +10,9 @@ use pgrx::prelude::*;
 
 use super::checks;
 use crate::catalog::queries;
+use crate::catalog::relation::find_by_name;
 use crate::partitions::flip::Flip;
-use crate::partitions::lookup::{Leaf, find};
+use crate::partitions::lookup::Leaf;
 
 /// The name of the temporary CHECK constraint that lets ATTACH PARTITION skip its scan.
 const BOUND_CONSTRAINT: &str = "shardman_bound";
@@ -77,7 +77,7 @@ pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
     )?;
     for index in indexes.unwrap_or_default() {
         let name = syscache::relation_name(index);
-        if find(LEAF_SCHEMA, &name).is_some() {
+        if find_by_name(LEAF_SCHEMA, &name).is_some() {
             let (index, name) = (qualified_name(index), quote_identifier(&free_name(&name)));
             Spi::run(&format!("ALTER INDEX {index} RENAME TO {name}"))?;
         }
@@ -87,8 +87,10 @@ pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
 
 /// Gives the array type of a copy in this schema a name that no other partition's has in any schema.
 /// The name that PostgreSQL chooses is unique only within one, and SET SCHEMA refuses a duplicate.
+#[allow(unsafe_code)]
 pub fn rename_array_type(leaf: &Leaf, schema: &str) -> Result<(), Report> {
-    let (Some(copy), Some(own)) = (find(schema, &leaf.name), LeafName::parse(&leaf.name)) else {
+    let (Some(copy), Some(own)) = (find_by_name(schema, &leaf.name), LeafName::parse(&leaf.name))
+    else {
         return Ok(());
     };
     if leaf.name.len() < MAY_BE_CUT {
@@ -130,7 +132,7 @@ fn cut(name: &str, bytes: usize) -> &str {
 /// `wanted`, or a numbered variant of it, such that no index of a leaf, copy or replica on this node has the name.
 fn free_name(wanted: &str) -> String {
     let schemas = [LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA];
-    let is_free = |name: &str| schemas.iter().all(|schema| find(schema, name).is_none());
+    let is_free = |name: &str| schemas.iter().all(|schema| find_by_name(schema, name).is_none());
     if is_free(wanted) {
         return wanted.to_owned();
     }

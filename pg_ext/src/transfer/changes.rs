@@ -1,5 +1,4 @@
 //! Applies the changes of a partition to its copy, as SQL statements.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -10,14 +9,16 @@ use pgrx::prelude::*;
 
 use super::input::{Input, domains_of};
 use crate::catalog::ActingAs;
+use crate::catalog::relation::find_by_name;
 use crate::node::worker::default_search_path;
-use crate::partitions::lookup::{Leaf, find};
+use crate::partitions::lookup::Leaf;
 
 /// Sets the formats in which the source prints literals, and extends the default search path to find the operators of
 /// the copies' column types. With `is_local` the settings last for the transaction, else for the session.
 pub fn set_apply_settings(schema: &str, leaves: &[Leaf], is_local: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let tables: Vec<_> = leaves.iter().filter_map(|leaf| find(schema, &leaf.name)).collect();
+    let tables: Vec<_> =
+        leaves.iter().filter_map(|leaf| find_by_name(schema, &leaf.name)).collect();
     Spi::run_with_args(
         "SELECT pg_catalog.set_config('search_path', pg_catalog.array_to_string(ARRAY[$3, (
                     SELECT pg_catalog.string_agg(DISTINCT pg_catalog.quote_ident(n.nspname), ', ')
@@ -60,6 +61,7 @@ pub fn execute(statement: &Statement, owner: pg_sys::Oid) -> Result<(), Report> 
 
 /// A parameter that has the domain's type already, so that no constraint is checked. It lives in the
 /// current memory context.
+#[allow(unsafe_code)]
 fn parameter(value: &DomainValue) -> Result<DatumWithOid<'static>, Report> {
     let domain = pg_sys::Oid::from(value.domain);
     let Some(text) = &value.text else { return Ok(DatumWithOid::null_oid(domain)) };
@@ -73,7 +75,7 @@ fn parameter(value: &DomainValue) -> Result<DatumWithOid<'static>, Report> {
 
 /// Marks in `relation` the generated and domain columns of its copy in `schema`, and whether that copy is partitioned.
 pub fn mark_generated(schema: &str, relation: &mut Relation) -> Result<(), Report> {
-    let Some(table) = find(schema, &relation.name) else { return Ok(()) };
+    let Some(table) = find_by_name(schema, &relation.name) else { return Ok(()) };
     let _acting = ActingAs::owner_of_the_catalogs();
     let generated = Spi::get_one_with_args::<Vec<String>>(
         "SELECT pg_catalog.array_agg(attname::pg_catalog.text) FROM pg_catalog.pg_attribute

@@ -19,4 +19,4 @@ pub use identity::{
 pub use input::{Input, with_base_types};
 pub use slots::{create_slot, drop_slot, flush_wal, lock_leftovers, wait_for_running_transactions};
 pub use table::make_like_parent;
-pub use throttle::Pace;
+pub use throttle::Throttle;

@@ -1,8 +1,6 @@
 //! Replication slots, which retain the changes of partitions that are being copied.
-#![allow(unsafe_code)]
 
 use std::ptr::null_mut;
-use std::time::Duration;
 
 use cluster::rebalance::Lsn;
 use pg::{Report, compat, rows, wait};
@@ -10,12 +8,11 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::queries;
-
-/// Interval of the checks whether a terminated session has released its replication slot.
-const SLOT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+use crate::timeouts::SLOT_RELEASE_POLL_INTERVAL;
 
 /// Creates a slot that decodes what is committed from now on. It is temporary until it is usable, so that no error or
 /// crash leaves an unusable one behind.
+#[allow(unsafe_code)]
 pub fn create_slot(name: &str, plugin: &str, is_two_phase: bool) -> Result<(), Report> {
     // SPI is not used: PostgreSQL's function loses the resource owner when it rolls back a subtransaction, which it
     // does after a concurrent catalog change. An enclosing query could then not release its snapshot.
@@ -50,6 +47,7 @@ fn advance_past_start(name: &str) -> Result<(), Report> {
 }
 
 /// Waits for the transactions that have an id by now. The calling one has none, or it would wait for itself.
+#[allow(unsafe_code)]
 pub fn wait_for_running_transactions() -> Result<(), Report> {
     // SAFETY: reads shared memory under PostgreSQL's own lock.
     let next = unsafe { pg_sys::ReadNextFullTransactionId().value } as i64;
@@ -71,6 +69,7 @@ pub fn wait_for_running_transactions() -> Result<(), Report> {
 }
 
 /// Flushes all WAL and returns its end. Only flushed WAL is sent, and an idle server would not flush it soon.
+#[allow(unsafe_code)]
 pub fn flush_wal() -> Lsn {
     // SAFETY: this server is a primary with logical WAL, and `end` is the end of an inserted record.
     unsafe {
@@ -82,6 +81,7 @@ pub fn flush_wal() -> Lsn {
 
 /// Serializes a move's driver and the sweep, which both drop the slot and the publication of a finished move. The lock
 /// is held until the transaction ends.
+#[allow(unsafe_code)]
 pub fn lock_leftovers() {
     let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);
     // SAFETY: the lock manager takes any OID.

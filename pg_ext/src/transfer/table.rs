@@ -8,8 +8,9 @@ use pgrx::prelude::*;
 use super::attach::rename_array_type;
 use super::checks;
 use crate::catalog::ActingAs;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::tablespaces::tablespace_clause;
-use crate::partitions::lookup::{Leaf, find, owner_of, role_name};
+use crate::partitions::lookup::{Leaf, owner_of, role_name};
 use crate::partitions::schema_rights::SchemaRights;
 
 /// Creates the empty copy of a leaf in `schema`. It has no indexes unless the LIKE options in `more` include them.
@@ -27,7 +28,7 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         tablespace_clause(leaf.parent)
     ))?;
     rename_array_type(leaf, schema)?;
-    find(schema, &leaf.name)
+    find_by_name(schema, &leaf.name)
         .map_or(Ok(()), |copy| checks::drop_refusing_checks(leaf.parent, copy))?;
     let owner = owner_of(leaf.parent)?;
     Spi::run(&format!("ALTER TABLE {name} OWNER TO {}", role_name(owner)))?;

@@ -5,25 +5,24 @@ use std::time::{Duration, Instant};
 use pg::wait;
 
 use crate::settings;
+use crate::timeouts::TRANSFER_MAX_THROTTLE_DELAY;
 
-/// The longest single sleep of a throttled transfer, and so the longest delay of a cancel.
-const TRANSFER_MAX_THROTTLE_DELAY: Duration = Duration::from_millis(1000);
 /// A throttled transfer reads each second's bytes in this many pieces.
 const PIECES_A_SECOND: u64 = 10;
 
 /// The rate limit and the progress of one transfer.
 #[derive(Clone, Copy)]
-pub struct Pace {
+pub struct Throttle {
     /// Bytes per second; 0 for no limit.
     rate: u64,
     began: Instant,
     bytes: u64,
 }
 
-impl Pace {
+impl Throttle {
     /// Starts timing a transfer.
-    pub fn begin() -> Pace {
-        Pace { rate: settings::move_rate(), began: Instant::now(), bytes: 0 }
+    pub fn begin() -> Throttle {
+        Throttle { rate: settings::move_rate(), began: Instant::now(), bytes: 0 }
     }
 
     /// How many bytes to read at once into a buffer of `room` bytes.

@@ -5,7 +5,7 @@
 //! waited for (EXECUTE, statements of stable functions). So a statement that uses a table of the group with a snapshot
 //! that does not see the move gets a new one, if it may, or is told to run the transaction again. The same holds for
 //! tables that were filled with the rows of others, and for copies of replicated tables that have caught up
-//! (`schema_change::switched`).
+//! (`schema_change::cutover_record`).
 #![allow(unsafe_code)]
 
 use cluster::TableId;

@@ -1,5 +1,4 @@
 //! The dynamic worker: one job's driver on this node, or its task here.
-#![allow(unsafe_code)]
 
 use cluster::jobs::{JobId, Role, Running};
 use pg::transaction;
@@ -37,6 +36,7 @@ fn read_part(part: &str) -> Option<Running> {
     Some(Running { job, role })
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
@@ -53,8 +53,8 @@ pub extern "C-unwind" fn shardman_job_main(_argument: pg_sys::Datum) {
     let done = transaction::catching_errors(|| {
         lock(job, role);
         match role {
-            Role::Driver { attempt } => driver::drive(job, attempt, job_kinds::of),
-            Role::Task { round } => task::run(job, round, job_kinds::of),
+            Role::Driver { attempt } => driver::drive(job, attempt, job_kinds::implementation_of),
+            Role::Task { round } => task::run(job, round, job_kinds::implementation_of),
         }
     });
     if let Err(report) = done {
@@ -63,6 +63,7 @@ pub extern "C-unwind" fn shardman_job_main(_argument: pg_sys::Datum) {
 }
 
 /// Waits until no other worker of this server has the same role in the job, as one whose launcher was lost may.
+#[allow(unsafe_code)]
 fn lock(job: JobId, role: Role) {
     let part = match role {
         Role::Driver { .. } => 1,

@@ -1,10 +1,9 @@
 //! The launcher of a node: it sees every change of the log and starts and ends
 //! the workers of jobs.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::jobs::{
     Action, JobAnswer, JobCommand, JobId, JobKind, Jobs, Outlook, Role, Running, TaskStatus,
@@ -30,26 +29,18 @@ use crate::node::serving;
 use crate::node::worker::{self, LastError};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
+use crate::timeouts::{
+    JOB_LAUNCHER_POLL_INTERVAL, JOB_LAUNCHER_RETRY_INTERVAL, JOB_NODE_SILENCE_TIMEOUT,
+    JOB_PROBE_INTERVAL, JOB_PROBE_TIMEOUT, JOB_WORKER_RETRY_INTERVAL,
+};
 use crate::{catalog, settings};
-
-/// The longest that the job launcher waits for a change of the metadata log before it makes a pass.
-const JOB_LAUNCHER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The job launcher's pause after a failed pass, and while the server is in no cluster.
-const JOB_LAUNCHER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the job launcher probes the other nodes while they drive jobs.
-const JOB_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The job launcher considers a node unreachable when it has not answered for this long.
-const JOB_NODE_SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
-/// The job launcher's delay after it found no free worker slot, unless one of its workers ends.
-const JOB_WORKER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The job launcher's timeout for connecting to a node that it probes, and for the answer.
-const JOB_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Registers the launcher. Called while the library is preloaded.
 pub fn register() {
     worker::register("shardman job launcher", "shardman_job_launcher_main");
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
@@ -103,7 +94,7 @@ impl Launcher {
         self.seen = index;
         if metadata.node(me).is_some_and(|it| it.state == NodeState::Active) {
             submit_restore_point(&metadata, me)?;
-            self.replicas.look_after(&metadata, me)?;
+            self.replicas.supervise(&metadata, me)?;
             self.retention.look(&metadata, me);
         }
         let before = self.workers.len();
@@ -165,6 +156,7 @@ impl Launcher {
         Ok(())
     }
 
+    #[allow(unsafe_code)]
     fn end(&self, running: Running) {
         for (_, worker) in self.workers.iter().filter(|(it, _)| *it == running) {
             if let Ok(pid) = worker.pid() {

@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL's autovacuum analyses local partitions, but neither their parent nor remote partitions. So after it has
 //! analysed a partition, a worker runs ANALYZE on the table, with samples from all nodes.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 use std::time::{Duration, Instant};
@@ -46,11 +45,13 @@ impl Refresher {
 }
 
 /// The value of one of PostgreSQL's settings.
+#[allow(unsafe_code)]
 fn setting(name: &CStr) -> String {
     // SAFETY: `name` is a C string, and the result is copied at once.
     unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]

@@ -3,7 +3,6 @@
 //!
 //! One process does all this, because PostgreSQL has few background workers by default. On a standby it waits for
 //! promotion.
-#![allow(unsafe_code)]
 
 use fdw::session;
 use pg::transaction::catching_errors;
@@ -20,6 +19,7 @@ pub fn register() {
     worker::register_everywhere("shardman keeper", "shardman_keeper_main");
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
@@ -29,16 +29,16 @@ pub extern "C-unwind" fn shardman_keeper_main(_argument: pg_sys::Datum) {
 
 fn run_supervisor() {
     // A standby that is promoted goes on as the node's server.
-    if !standby::until_promoted() {
+    if !standby::wait_until_promoted() {
         return;
     }
-    gate::pass_freely();
+    gate::exempt_process();
     let mut logs = row_log::Launcher::begin();
     let mut replicas = replicas::Launcher::begin();
-    let mut standby = standby::Watch::default();
+    let mut standby = standby::FollowerMonitor::default();
     while !worker::is_shutdown_requested() {
         worker::reread_settings();
-        let rest = logs.look_after().min(replicas.look_after()).min(standby.look_after());
+        let rest = logs.supervise().min(replicas.supervise()).min(standby.supervise());
         session::close_unwanted_sessions();
         catching_errors(|| {
             pause(rest);

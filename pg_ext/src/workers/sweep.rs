@@ -4,7 +4,7 @@
 //! waits for no lock for long, and tries again the next time.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::jobs::{Job, JobId, Jobs};
 use pg::Report;
@@ -19,9 +19,7 @@ use crate::node::log_client::confirmed_metadata;
 use crate::node::worker::LastError;
 use crate::operations::job_kinds;
 use crate::operations::moves::leftovers;
-
-/// The interval between two sweeps for what jobs have left behind.
-const JOB_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+use crate::timeouts::JOB_SWEEP_INTERVAL;
 
 /// Removes the leftovers of jobs at intervals.
 #[derive(Default)]
@@ -69,7 +67,7 @@ fn sweep_copies(jobs: &Jobs) -> Result<(), Report> {
 }
 
 fn drop_indexes(job: &Job) -> Result<(), Report> {
-    let indexes = job_kinds::of(&job.kind).indexes_left(job.id)?;
+    let indexes = job_kinds::implementation_of(&job.kind).indexes_left(job.id)?;
     // The job may have been resumed.
     if indexes.is_empty()
         || catching_errors(current_jobs)?.get(job.id).is_some_and(|now| now != job)

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::forwarding::{ASKING_CALLS, Forwarding, PROPOSING_CALLS};
 use super::introduction::Newcomer;
-use super::leading::ReadIndex;
+use super::leader::ReadIndex;
 use super::service::{Server, Surroundings};
 use crate::error::RaftError;
 use crate::local::{DdlView, Request, Response, RowLogsView};

@@ -1,22 +1,22 @@
 //! The node: a member of the cluster, or not yet one.
 
+mod announcements;
 mod forwarding;
 mod introduction;
-mod keeping;
-mod leading;
+mod leader;
 mod member;
 mod membership;
 mod pauses;
 mod reachable;
 mod receive;
-mod restoring;
+mod restore_folder;
+mod restored_server;
 mod routing;
 mod row_logs;
 mod service;
 mod status;
-mod taking_back;
+mod supervisor;
 mod transfer;
-mod watching;
 
 pub(crate) use member::Member;
 pub use membership::MAX_VOTERS;

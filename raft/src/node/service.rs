@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::introduction::{Newcomer, Recognised};
-use super::{Member, restoring};
+use super::{Member, restore_folder};
 use crate::config::{Config, Limits};
 use crate::error::RaftError;
 use crate::event::{Announcer, Event, Level};
@@ -131,7 +131,7 @@ impl Service {
     /// recognised it; does not wait for that.
     pub(crate) fn start(self: &Arc<Self>) {
         let dir = &self.surroundings.dir;
-        if let Err(e) = restoring::finish(dir) {
+        if let Err(e) = restore_folder::finish(dir) {
             return self.stopped(format!("could not finish what was begun: {e}"));
         }
         let identity = match identity_file::read(dir) {
@@ -348,7 +348,7 @@ impl Service {
         decided: Option<Box<Decided>>,
     ) -> Result<Arc<Member>, RaftError> {
         let (dir, surroundings) = (&self.surroundings.dir, &self.surroundings);
-        let new = restoring::begin(dir).map_err(RaftError::storage)?;
+        let new = restore_folder::begin(dir).map_err(RaftError::storage)?;
         let newcomer = Newcomer::open_in(&new, identity.clone(), surroundings, &self.announcer)?;
         let member = Member::start(&newcomer, surroundings).await?;
         let begun = match decided {
@@ -357,7 +357,7 @@ impl Service {
         };
         let finished = begun.and_then(|()| {
             identity_file::write(&new, identity).map_err(RaftError::storage)?;
-            restoring::finish(dir).map_err(RaftError::storage)
+            restore_folder::finish(dir).map_err(RaftError::storage)
         });
         match finished {
             Ok(()) => Ok(member),

@@ -214,9 +214,9 @@ fn a_wait_that_began_anew_does_not_stand() {
     stage.wait(2, 0, 1);
     stage.wait(1, 1, 0);
     let first = stage.graph();
-    assert_eq!(first.clone().standing(&first).deadlocks().len(), 1);
+    assert_eq!(first.clone().confirmed_by(&first).deadlocks().len(), 1);
     stage.reports.get_mut(&1).expect("node 1").waits[0].since = 6;
-    assert_eq!(first.clone().standing(&stage.graph()).deadlocks(), []);
+    assert_eq!(first.clone().confirmed_by(&stage.graph()).deadlocks(), []);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::ptr::null_mut;
 
 use pg::callback;
 use pg::lists::cells;
+use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pgrx::pg_sys::{
     self, CustomPath, CustomPathMethods, CustomScan, List, Node, NodeTag, Plan, PlannerInfo,
@@ -14,7 +15,6 @@ use pgrx::pg_sys::{
 use super::super::path::columns;
 use super::callbacks::SCAN_METHODS;
 use crate::custom_scan::Methods;
-use crate::router::rows::node;
 
 /// The row estimate of a claim, whatever its limit.
 const DEFAULT_ROWS: f64 = 10.0;
@@ -36,7 +36,7 @@ pub unsafe fn replace_paths(
 ) {
     // SAFETY: the pointers are the planner's, for a subquery that stands for a claim; new nodes are allocated here.
     unsafe {
-        let path: *mut CustomPath = node(NodeTag::T_CustomPath);
+        let path: *mut CustomPath = make_node(NodeTag::T_CustomPath);
         let top = &mut (*path).path;
         top.pathtype = NodeTag::T_CustomScan;
         top.parent = rel;
@@ -66,7 +66,7 @@ unsafe extern "C-unwind" fn plan(
     // SAFETY: called by the planner with a path of `replace_paths`; new nodes are allocated here.
     unsafe {
         callback(|| {
-            let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
+            let scan: *mut CustomScan = make_node(NodeTag::T_CustomScan);
             let index = (*rel).relid as i32;
             let entry: *mut RangeTblEntry =
                 pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();

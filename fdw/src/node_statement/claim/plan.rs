@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 use pg::Error;
 use pg::compat::{Clause, Clauses};
 use pg::lists::{cells, int_list, ints};
-use pg::nodes::parameter;
+use pg::nodes::{make_node, parameter};
 use pgrx::pg_sys::{self, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
 
 use super::super::lift::shown;
@@ -14,7 +14,7 @@ use crate::node_statement::query_checks::no_limit;
 use crate::router::gather::FIRST;
 use crate::router::hoist::Hoist;
 use crate::router::routed::Table;
-use crate::router::rows::{from_first, node};
+use crate::router::rows::from_first;
 use crate::types::equality_operator;
 
 /// The queries of a claim, as they are stored in the plan.
@@ -186,9 +186,9 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
 unsafe fn around(lock: *mut Query, claim: Claim, values: *mut List) -> *mut Query {
     // SAFETY: only nodes that are allocated here are written.
     unsafe {
-        let entry: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let entry: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         let (outer, columns): (*mut Query, *mut Query) =
-            (node(NodeTag::T_Query), node(NodeTag::T_Query));
+            (make_node(NodeTag::T_Query), make_node(NodeTag::T_Query));
         let mut names = null_mut();
         for output in shown((*lock).targetList) {
             let expression: *mut Node = (*output).expr.cast();

@@ -13,11 +13,11 @@ use pg::strings::text_of;
 use pg::{Error, Report};
 use pgrx::{PgMemoryContexts, pg_sys};
 
-use super::super::kept::{Plans, Ready};
 use super::callbacks::ClaimScan;
 use super::plan::Claim;
 use crate::cluster_map;
 use crate::nested::{self, Evaluation};
+use crate::node_statement::plan_cache::{Plans, Ready};
 use crate::scan::Evaluated;
 use crate::session::{self, Everywhere, StatementSnapshot};
 use crate::types::{EncodingGuard, ParameterWriter};
@@ -109,7 +109,7 @@ impl Running {
             };
             let writer = |at: &i32| ParameterWriter::new(types[*at as usize], context);
             let snapshot = StatementSnapshot::of(estate);
-            if session::is_a_cursors(estate) {
+            if session::belongs_to_cursor(estate) {
                 // A cursor looks for rows later, and is not to see what is written meanwhile.
                 Everywhere::open(&other_nodes_of(claim.table())?)?.take(&snapshot)?;
             }

@@ -6,10 +6,10 @@ use cluster::sharding::{Exchange, Kept};
 use pg::{Error, Report};
 use pgrx::pg_sys;
 
-use super::kept::Part;
+use super::files::Part;
 use super::rows::Rows;
 use crate::cluster_map;
-use crate::session::{CopyOut, copy_from, hang_up};
+use crate::session::{CopyOut, close_suppliers, copy_from};
 
 /// The size of binary COPY's header, including the length field of its extension, which is always empty.
 const HEADER: usize = 19;
@@ -131,7 +131,7 @@ impl Incoming {
             }
         }
         // Close the streams that have not been read to the end.
-        hang_up(i32::MAX);
+        close_suppliers(i32::MAX);
     }
 }
 

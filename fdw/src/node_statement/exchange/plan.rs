@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use cluster::TableId;
 use pg::lists::{cells, int_list, list_of};
-use pg::nodes::{parameter, type_of};
+use pg::nodes::{make_node, parameter, type_of};
 use pg::strings::{string_node, text_of};
 use pgrx::pg_sys::{self, Aggref, CmdType, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
@@ -14,7 +14,7 @@ use super::functions;
 use crate::cluster_map;
 use crate::router::gather::{AGGKIND_NORMAL, FROM_PARAMETERS};
 use crate::router::partition_key::KeyColumn;
-use crate::router::rows::{node, select_from, subquery_entry};
+use crate::router::rows::{select_from, subquery_entry};
 use crate::types::{Format, base_type, is_builtin, wire_format};
 
 /// The most arguments of a function, less the aggregate's state and the arguments before the columns.
@@ -83,7 +83,7 @@ pub fn beginning(group: TableId) -> Option<*mut Query> {
         let (int8, none) = (pg_sys::INT8OID, pg_sys::InvalidOid);
         let group = pg_sys::Datum::from(group.0 as i64);
         let group = pg_sys::makeConst(int8, -1, none, 8, group, false, true);
-        let select: *mut Query = node(NodeTag::T_Query);
+        let select: *mut Query = make_node(NodeTag::T_Query);
         (*select).commandType = CmdType::CMD_SELECT;
         (*select).canSetTag = true;
         (*select).jointree = pg_sys::makeFromExpr(null_mut(), null_mut());
@@ -147,7 +147,7 @@ unsafe fn aggregate(
 ) -> *mut Aggref {
     // SAFETY: valid expressions; new nodes are allocated here.
     unsafe {
-        let aggregate: *mut Aggref = node(NodeTag::T_Aggref);
+        let aggregate: *mut Aggref = make_node(NodeTag::T_Aggref);
         for (at, argument) in (1..).zip(arguments) {
             let kind = pg_sys::exprType(argument);
             (*aggregate).aggargtypes = pg_sys::lappend_oid((*aggregate).aggargtypes, kind);
@@ -248,7 +248,7 @@ impl Exchanging {
 
             let rest =
                 [name(), number(kept), parameter(kept, TEXT).cast(), text(&estimate.to_string())];
-            let item: *mut pg_sys::RangeTblFunction = node(NodeTag::T_RangeTblFunction);
+            let item: *mut pg_sys::RangeTblFunction = make_node(NodeTag::T_RangeTblFunction);
             let call = call(functions::exchanged()?, pg_sys::RECORDOID, rest);
             (*call).funcretset = true;
             (*item).funcexpr = call.cast();

@@ -6,6 +6,7 @@ use std::ptr::null_mut;
 use cluster::sharding::{Exchange, Kept};
 use pg::compat::raw;
 use pg::lists::{self, cells, int_list, ints, list_of};
+use pg::nodes::make_node;
 use pg::strings::text_of;
 use pg::{Error, Report, callback};
 use pgrx::PgMemoryContexts;
@@ -21,7 +22,6 @@ use super::functions;
 use crate::custom_scan::{
     Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
 };
-use crate::router::rows::node;
 use crate::{cluster_map, nested};
 
 /// What it costs to have another node send its part.
@@ -109,7 +109,7 @@ pub unsafe fn add_path(
         let left = if (*rel).tuples > 0.0 { (*rel).rows / (*rel).tuples } else { 1.0 };
         (*rel).tuples = rows;
         (*rel).rows = pg_sys::clamp_row_est(rows * left);
-        let path: *mut CustomPath = node(NodeTag::T_CustomPath);
+        let path: *mut CustomPath = make_node(NodeTag::T_CustomPath);
         let top = &mut (*path).path;
         top.pathtype = NodeTag::T_CustomScan;
         top.parent = rel;
@@ -163,7 +163,7 @@ unsafe fn make_plan(
         let mut arguments = cells::<Node>((*call).args);
         let (exchange, table) = (arguments.next(), arguments.next());
         let table = table.map_or(0, |table| (*table.cast::<pg_sys::Const>()).constvalue.value());
-        let scan: *mut CustomScan = node(NodeTag::T_CustomScan);
+        let scan: *mut CustomScan = make_node(NodeTag::T_CustomScan);
         (*scan).scan.plan.targetlist = target_list;
         (*scan).scan.plan.qual = pg_sys::extract_actual_clauses(clauses, false);
         (*scan).flags = (*path).flags;

@@ -17,7 +17,7 @@ use pg::{Error, Report, callback};
 use pgrx::varlena::{varatt_is_1b_e, varatt_is_4b_c};
 use pgrx::{PgMemoryContexts, PgSqlErrorCode, pg_sys};
 
-use super::kept;
+use super::files;
 use super::rows::ALIGNMENT;
 use crate::cluster_map;
 use crate::router::partition_key::{KeyColumn, is_hash_family};
@@ -206,7 +206,7 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
         let places = exchange.placement.iter().map(place).collect();
         let mut parts = Vec::new();
         for node in &nodes {
-            let file = kept::create(&exchange, table, *node)?;
+            let file = files::create(&exchange, table, *node)?;
             let used = size_of::<u64>();
             parts.push(Part { node: *node, rows: 0, file, block: vec![0; size], used });
         }
@@ -257,7 +257,7 @@ pub unsafe extern "C-unwind" fn finish(call: pg_sys::FunctionCallInfo) -> pg_sys
             let parts = state.parts.iter().filter(|part| part.rows > 0);
             let kept = Kept {
                 node: state.node,
-                tablespaces: kept::tablespaces(&state.exchange),
+                tablespaces: files::tablespaces(&state.exchange),
                 parts: parts.map(|part| (part.node, part.rows)).collect(),
             };
             let text = kept.to_string();

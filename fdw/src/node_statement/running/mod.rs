@@ -19,8 +19,8 @@ use pgrx::pg_sys::{self, CustomScanState, Node, NodeTag, PlanState};
 
 use super::arrays::length;
 use super::exchange;
-use super::kept::{Plans, Ready};
 use super::lists::LONG;
+use super::plan_cache::{Plans, Ready};
 use super::private::{Fragment, Writing};
 use super::tables::partitions;
 use crate::cluster_map;
@@ -185,7 +185,7 @@ impl Running {
     pub unsafe fn binds_ahead(&self, estate: *mut pg_sys::EState) -> bool {
         self.fragment.writing == Writing::No
             // SAFETY: `estate` belongs to the executor and outlives this call.
-            && unsafe { statement_writes(estate) || session::is_a_cursors(estate) }
+            && unsafe { statement_writes(estate) || session::belongs_to_cursor(estate) }
     }
 
     /// Sends the requests, once the parameters have been evaluated.

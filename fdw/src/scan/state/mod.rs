@@ -16,13 +16,13 @@ use pgrx::{PgMemoryContexts, pg_sys};
 use super::ScanPrivate;
 use super::effort::Effort;
 use super::evaluated::Evaluated;
+use super::merge_append::Together;
 use super::rescans::may_be_rescanned;
 use super::run::{Run, not_running};
 use super::timing::{Timing, snapshot_timing};
-use super::together::Together;
 use crate::nested::Evaluation;
 use crate::placement::Placement;
-use crate::session::{self, Errand, Statement, StatementSnapshot, Target};
+use crate::session::{self, Autocommit, Statement, StatementSnapshot, Target};
 use crate::transport::RowBuffer;
 use crate::types::{ColumnReaders, ParameterWriter, RowReader};
 
@@ -136,7 +136,7 @@ impl ScanState {
                 session::announce(Placement::of_all(&state.relations)?.target(user));
             }
             state.time_snapshot(snapshot_timing(node))?;
-            if !state.writes && (statement_writes(estate) || session::is_a_cursors(estate)) {
+            if !state.writes && (statement_writes(estate) || session::belongs_to_cursor(estate)) {
                 if !state.parameters.writers.is_empty() {
                     // It cannot be bound ahead, and may get its values only after a wait for a lock or for the client.
                     state.time_snapshot(Timing::First)?;
@@ -285,8 +285,8 @@ impl ScanState {
             // SAFETY: `node` is running, and the calling frame has evaluated the parameters.
             unsafe {
                 self.overlook_nested_writes((*node).ss.ps.state);
-                let errand = self.autocommit_kind(node);
-                self.start(errand)?;
+                let autocommit = self.autocommit_kind(node);
+                self.start(autocommit)?;
             }
         }
         // SAFETY: the scan slot belongs to the node.
@@ -294,14 +294,14 @@ impl ScanState {
         Ok(Step::Slot)
     }
 
-    /// Sends the statement, in remote autocommit if `errand` is given and that is possible.
+    /// Sends the statement, in remote autocommit if `autocommit` is given and that is possible.
     ///
     /// # Safety
     /// The parameters have been evaluated and still live.
-    pub unsafe fn start(&mut self, errand: Option<Errand>) -> Result<(), Error> {
+    pub unsafe fn start(&mut self, autocommit: Option<Autocommit>) -> Result<(), Error> {
         // SAFETY: the parameters have been evaluated, and their values are still valid.
         unsafe { self.parameters.encode() };
-        let run = errand.map_or(Ok(None), |errand| self.run_autocommit(errand))?;
+        let run = autocommit.map_or(Ok(None), |autocommit| self.run_autocommit(autocommit))?;
         self.run = Some(match run {
             Some(run) => run,
             None => self.open()?,

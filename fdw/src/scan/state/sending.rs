@@ -8,7 +8,7 @@ use pgrx::pg_sys;
 use super::ScanState;
 use crate::scan::rescans::may_be_rescanned;
 use crate::scan::run::{FIRST_ROWS, Run};
-use crate::session::{self, Errand, Request, Target};
+use crate::session::{self, Autocommit, Request, Target};
 use crate::transport::RowBuffer;
 
 impl ScanState {
@@ -16,11 +16,11 @@ impl ScanState {
     pub(super) unsafe fn autocommit_kind(
         &self,
         node: *mut pg_sys::ForeignScanState,
-    ) -> Option<Errand> {
+    ) -> Option<Autocommit> {
         // SAFETY: `node` is the running scan that owns this state.
         unsafe {
             if self.writes {
-                return is_all(node).then_some(Errand::Write);
+                return is_all(node).then_some(Autocommit::Write);
             }
             // A result with more rows would be requested twice, which costs more than BEGIN and COMMIT.
             let plan = (*node).ss.ps.plan;
@@ -32,25 +32,25 @@ impl ScanState {
                 self.snapshot.as_ref().is_none_or(|snapshot| !snapshot.is_shared())
                     && !may_be_rescanned((*statement).es_plannedstmt, (*plan).plan_node_id)
             };
-            (reads && session::reads_alone(statement) && is_all()).then_some(Errand::Read)
+            (reads && session::reads_alone(statement) && is_all()).then_some(Autocommit::Read)
         }
     }
 
     /// Runs the statement in remote autocommit, in one round trip; `None` if it needs a remote transaction.
-    pub(super) fn run_autocommit(&self, errand: Errand) -> Result<Option<Run>, Error> {
+    pub(super) fn run_autocommit(&self, autocommit: Autocommit) -> Result<Option<Run>, Error> {
         let target = self.target()?;
         // A foreign table of a foreign server may be a view over functions that write, which must not outlive a failure
         // here.
-        if errand == Errand::Read && !matches!(target, Target::Node(_)) {
+        if autocommit == Autocommit::Read && !matches!(target, Target::Node(_)) {
             return Ok(None);
         }
         let slot = session::acquire(target)?;
-        let max_rows = match errand {
-            Errand::Read => self.first_rows(),
-            Errand::Write => 0,
+        let max_rows = match autocommit {
+            Autocommit::Read => self.first_rows(),
+            Autocommit::Write => 0,
         };
         self.effort.begin_to_wait();
-        let Some(reply) = slot.run_autocommit(&self.request("", max_rows), errand)? else {
+        let Some(reply) = slot.run_autocommit(&self.request("", max_rows), autocommit)? else {
             return Ok(None);
         };
         self.effort.received(reply.rows.len());

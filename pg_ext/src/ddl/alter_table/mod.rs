@@ -1,9 +1,8 @@
 //! What `ALTER TABLE` may do to a sharded table.
-#![allow(unsafe_code)]
 
 pub mod add_serial;
-pub mod one_value;
-mod same_value;
+pub mod computed_values;
+mod node_dependence;
 pub mod storage;
 
 use cluster::ddl::ForeignLeaves;
@@ -23,6 +22,7 @@ use crate::tables::references;
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about the sharded table `rel`.
+#[allow(unsafe_code)]
 pub unsafe fn check(
     statement: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,
@@ -43,7 +43,7 @@ pub unsafe fn check(
                     return Err(refused("attach or detach partitions of a sharded table")
                         .detail("A sharded table has all its partitions from the start."));
                 }
-                Alter::AT_DisableTrigAll if references::concern(rel)? => {
+                Alter::AT_DisableTrigAll if references::has_cross_node_key(rel)? => {
                     return Err(refused("disable all triggers of a sharded table that has a foreign key between nodes")
                         .detail("The foreign key cannot be switched off.")
                         .hint("Use DISABLE TRIGGER USER, or drop the foreign key and add it again afterwards."));
@@ -107,6 +107,7 @@ pub unsafe fn check(
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
+#[allow(unsafe_code)]
 pub unsafe fn refuse_managed_partition(
     statement: *mut pg_sys::AlterTableStmt,
 ) -> Result<(), Report> {
@@ -141,6 +142,7 @@ pub unsafe fn refuse_managed_partition(
 }
 
 /// Whether a constraint is a key; refuses what cannot be enforced.
+#[allow(unsafe_code)]
 unsafe fn is_key(
     constraint: *mut pg_sys::Constraint,
     column: Option<String>,

@@ -1,6 +1,5 @@
 //! `ALTER TABLE … SET (fillfactor = …)` and `RESET` of a sharded table. A parent has no storage parameters; they are
 //! those of its local partitions, and of those that are created later.
-#![allow(unsafe_code)]
 
 use cluster::TableId;
 use cluster::ddl::NodeCommand;
@@ -23,6 +22,7 @@ use crate::schema_change::{lock_ddl, send};
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Report> {
     use pg_sys::AlterTableType as Alter;
     let is_reset = |command: *mut pg_sys::AlterTableCmd| {
@@ -70,6 +70,7 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
 /// Handles a change of the options that say how a table is distributed. Returns false if the statement has none.
 ///
 /// SAFETY: `statement` is a valid AlterTableStmt with only SET and RESET commands.
+#[allow(unsafe_code)]
 unsafe fn change_distribution(
     statement: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,

@@ -1,5 +1,4 @@
 //! Which schemas are distributed, and where each is.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -50,6 +49,7 @@ pub fn find_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
 }
 
 /// Where a new table of the distributed schema with that name goes.
+#[allow(unsafe_code)]
 pub fn home_of(schema: &str) -> Result<Home, Report> {
     let name = CString::new(schema).unwrap_or_default();
     // SAFETY: `name` outlives the lookup, which raises an error if there is no such schema.
@@ -132,7 +132,7 @@ pub fn note_dropped() -> Result<(), Report> {
 }
 
 /// The statements that record the distributed schemas on a joining node, once it has created them.
-pub fn statements_for_newcomer() -> Result<Vec<String>, Report> {
+pub fn statements_for_joining_node() -> Result<Vec<String>, Report> {
     if find_catalog(c"distributed_schema").is_none() {
         return Ok(Vec::new());
     }

@@ -18,10 +18,10 @@ thread_local! {
 
 /// Refuses DDL on sharded tables of which a partition is being moved. The DDL lock is held, so no move begins
 /// meanwhile. Their replicas are rebuilt afterwards.
-pub fn tables_not_while_moving(rels: &[pg_sys::Oid]) -> Result<(), Report> {
+pub fn prepare_tables_for_ddl(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     let registry = registry()?;
     rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
-        replicas::before_change(table.group_id)?;
+        replicas::drop_all_for_change(table.group_id)?;
         check_table_not_moving(table.rel)
     })
 }
@@ -59,7 +59,7 @@ pub fn group_is_gone(group: TableId) -> Report {
 }
 
 /// The error for a job whose partition was promoted on another node meanwhile.
-pub fn has_gone_on(at: NodeId) -> Report {
+pub fn promoted_elsewhere(at: NodeId) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("the partition has gone on from its replica on node {at}"),
@@ -98,16 +98,16 @@ pub fn with_log_or_replicas() -> Result<Vec<pg_sys::Oid>, Report> {
 }
 
 /// While alive, this session may alter the tables whose changes a job captures.
-pub struct Ours(Option<JobId>);
+pub struct OwnJob(Option<JobId>);
 
-impl Ours {
+impl OwnJob {
     /// Marks this session as working for `job`.
-    pub fn begin(job: JobId) -> Ours {
-        Ours(OWN_JOB.replace(Some(job)))
+    pub fn begin(job: JobId) -> OwnJob {
+        OwnJob(OWN_JOB.replace(Some(job)))
     }
 }
 
-impl Drop for Ours {
+impl Drop for OwnJob {
     fn drop(&mut self) {
         OWN_JOB.set(self.0);
     }

@@ -4,7 +4,6 @@
 //! keeps these columns as they are. But `tables::unique` enforces other keys, and with one partition there is nothing
 //! to keep apart: there any column can change or go, too. So the parent has no partition key while such a statement
 //! runs, and gets one back in the same transaction: the same columns, or another if they are gone.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -124,6 +123,7 @@ struct KeyColumn {
 
 impl KeyColumn {
     /// `None` if the column cannot be hashed.
+    #[allow(unsafe_code)]
     fn of(rel: pg_sys::Oid, number: i16) -> Option<Self> {
         let (mut type_oid, mut typmod, mut collation) = (pg_sys::InvalidOid, 0, pg_sys::InvalidOid);
         // SAFETY: catalogue lookups of a column that exists.
@@ -146,6 +146,7 @@ fn write_width(parent: pg_sys::Oid, width: i16) -> Result<(), Report> {
 }
 
 /// Writes a partition key as PostgreSQL does when it creates the table.
+#[allow(unsafe_code)]
 fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
     let list = |of: fn(&KeyColumn) -> u32| {
         key.iter().map(|column| of(column).to_string()).collect::<Vec<_>>().join(" ")
@@ -204,6 +205,7 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
 
 /// Discards a cached partition key and the partition constraints derived from it. PostgreSQL assumes that keys never
 /// change, and keeps those of open or new tables through every invalidation.
+#[allow(unsafe_code)]
 fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
     let partitions = queries::look_up::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) $1)",
@@ -234,6 +236,7 @@ fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn around_restored(
     pstmt: *mut pg_sys::PlannedStmt,
     decide: impl FnOnce() -> Result<Step, Report>,
@@ -263,6 +266,7 @@ fn keyless(parent: pg_sys::Oid, step: Step) -> Result<Step, Report> {
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement, and `step` what was decided about it.
+#[allow(unsafe_code)]
 pub unsafe fn around(
     pstmt: *mut pg_sys::PlannedStmt,
     context: pg_sys::ProcessUtilityContext::Type,
@@ -275,8 +279,10 @@ pub unsafe fn around(
             Step::Run { finish: Some(finish), .. } => finish.new_table,
             _ => None,
         };
-        IS_CREATING
-            .set(new_table.is_some_and(|it| it == NewTable::OnePartition || unique::can_be_kept()));
+        IS_CREATING.set(
+            new_table
+                .is_some_and(|it| it == NewTable::OnePartition || unique::can_enforce_new_keys()),
+        );
     }
     if !matches!(step, Step::Pass | Step::Run { .. }) {
         return Ok(step);
@@ -292,6 +298,7 @@ pub unsafe fn around(
 /// which it may take or change such a column.
 ///
 /// SAFETY: a valid utility statement.
+#[allow(unsafe_code)]
 unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::Oid>, Report> {
     use pg_sys::AlterTableType::{
         AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_DropColumn,
@@ -349,6 +356,7 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
 /// definition does for keys on the same columns.
 ///
 /// SAFETY: a valid AlterTableStmt of the table.
+#[allow(unsafe_code)]
 unsafe fn adds_other_key(
     alter: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,
@@ -370,13 +378,14 @@ unsafe fn adds_other_key(
 
 /// Whether a key without the distribution columns will be enforced, by this session or by its coordinator.
 fn can_have_any_key() -> bool {
-    OwnWork::is_going_on() || unique::can_be_kept()
+    OwnWork::is_going_on() || unique::can_enforce_new_keys()
 }
 
 /// Whether an ALTER TABLE builds unique indexes without the distribution columns, and does nothing that
 /// PostgreSQL needs the partition key to refuse.
 ///
 /// SAFETY: a valid AlterTableStmt of the table.
+#[allow(unsafe_code)]
 unsafe fn makes_other_keys(
     alter: *mut pg_sys::AlterTableStmt,
     table: &ShardedTable,

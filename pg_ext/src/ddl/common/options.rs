@@ -1,5 +1,4 @@
 //! From a statement's option list to what it asks for, and back to SQL.
-#![allow(unsafe_code)]
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{OptionError, Requested, StorageParameter, separate_options};
@@ -12,6 +11,7 @@ use pgrx::prelude::*;
 ///
 /// # Safety
 /// `options` is NIL or a list of DefElem, as the grammar makes it for WITH.
+#[allow(unsafe_code)]
 pub unsafe fn read_options(options: *mut pg_sys::List) -> Result<Requested, Report> {
     // SAFETY: `options` is a list of DefElem.
     let read = unsafe { cells::<pg_sys::DefElem>(options).map(|option| read_parameter(option)) };
@@ -22,6 +22,7 @@ pub unsafe fn read_options(options: *mut pg_sys::List) -> Result<Requested, Repo
 ///
 /// # Safety
 /// `option` is a valid DefElem of a WITH or SET list.
+#[allow(unsafe_code)]
 pub unsafe fn read_parameter(option: *mut pg_sys::DefElem) -> StorageParameter {
     // SAFETY: `option` is a valid DefElem; defGetString returns a palloc'd or constant string for any DefElem with an
     // argument.
@@ -38,7 +39,8 @@ pub unsafe fn read_parameter(option: *mut pg_sys::DefElem) -> StorageParameter {
 ///
 /// # Safety
 /// `options` is NIL or a list of DefElem.
-pub unsafe fn without_ours(options: *mut pg_sys::List) -> *mut pg_sys::List {
+#[allow(unsafe_code)]
+pub unsafe fn without_shardman_options(options: *mut pg_sys::List) -> *mut pg_sys::List {
     // SAFETY: `option` is a cell of `options`, a list of DefElem.
     let is_left =
         |option: &*mut pg_sys::DefElem| unsafe { !read_parameter(*option).is_of_creation() };

@@ -25,7 +25,7 @@ pub fn is_off_limits(rel: pg_sys::Oid) -> bool {
 }
 
 /// The error for DDL or DML on a leaf.
-pub fn leaf_by_hand(rel: pg_sys::Oid) -> Report {
+pub fn direct_change_error(rel: pg_sys::Oid) -> Report {
     let name = syscache::relation_name(rel);
     let parent = LeafName::parse(&name).and_then(|leaf| {
         let registry = registry().ok()?;
@@ -79,7 +79,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
 unsafe fn not_a_leaf(range: *mut pg_sys::RangeVar) -> Result<(), Report> {
     // SAFETY: `range` is null or a valid RangeVar.
     match unsafe { relation_of(range) } {
-        Some(rel) if is_off_limits(rel) && !is_node_session() => Err(leaf_by_hand(rel)),
+        Some(rel) if is_off_limits(rel) && !is_node_session() => Err(direct_change_error(rel)),
         _ => Ok(()),
     }
 }

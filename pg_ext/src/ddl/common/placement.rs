@@ -66,7 +66,7 @@ pub fn nodes_for_new_partitions(nodes: Vec<NodeId>) -> Result<Vec<NodeId>, Repor
 }
 
 /// Refuses to move a partition away from where it is pinned, or to a node reserved for pinned partitions.
-pub fn check_place(
+pub fn check_pins(
     group: TableId,
     partition: PartitionNumber,
     destination: NodeId,

@@ -1,5 +1,4 @@
 //! The settings that give a statement's text its meaning.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 
@@ -39,6 +38,7 @@ pub fn current_settings() -> Vec<(String, String)> {
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn settings_for(statement: *mut pg_sys::Node) -> Vec<(String, String)> {
     use pg_sys::NodeTag::*;
     // SAFETY: `statement` is a valid utility statement; casts follow the tags, and the grammar gives the option `set`

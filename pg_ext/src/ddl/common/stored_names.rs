@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 use super::in_use::{check_group_not_moving, with_log_or_replicas};
 use crate::catalog::{ActingAs, registry, tables_storing};
 use crate::ha::replicas;
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::tables::{replicated, row_log};
 
 /// Prepares for a statement that renames or drops an object: `reg*` values in transit hold its old name. The
@@ -64,11 +64,11 @@ pub fn settle(tables: &[pg_sys::Oid]) -> Result<(), Report> {
         })
     };
     // All locks come first: a writer of one table may wait for another.
-    as_owners(|rel| keep_off(rel, TableLock::AccessExclusive))?;
+    as_owners(|rel| lock_on_all_nodes(rel, TableLock::AccessExclusive))?;
     as_owners(|rel| {
         row_log::before_change(rel)?;
         replicated::before_change(rel)?;
-        match replicas::settle(rel)? {
+        match replicas::drain_streams(rel)? {
             true => replicas::align_everywhere(rel),
             false => Ok(()),
         }

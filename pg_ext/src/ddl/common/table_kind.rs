@@ -1,5 +1,4 @@
 //! What every managed table must be, whatever its kind.
-#![allow(unsafe_code)]
 
 use pg::Report;
 use pgrx::prelude::*;
@@ -22,6 +21,7 @@ impl TableKind {
     ///
     /// # Safety
     /// `statement` is a valid CreateStmt.
+    #[allow(unsafe_code)]
     pub unsafe fn check(
         self,
         statement: *mut pg_sys::CreateStmt,

@@ -9,7 +9,7 @@ use pg::strings::text_of;
 use pg::{Report, rows};
 use pgrx::prelude::*;
 
-use super::partition_guard::{is_off_limits, leaf_by_hand};
+use super::partition_guard::{direct_change_error, is_off_limits};
 use crate::catalog::{self, ActingAs, registry};
 use crate::node::session_kind::is_node_session;
 
@@ -27,7 +27,7 @@ pub unsafe fn sharded_target(statement: *mut pg_sys::Node) -> Result<Option<pg_s
     if let Some(leaf) = named.iter().find(|rel| is_off_limits(**rel))
         && !only_locks
     {
-        return Err(leaf_by_hand(*leaf));
+        return Err(direct_change_error(*leaf));
     }
     let registry = registry()?;
     let tables = named.into_iter().map(table_of_index);

@@ -1,18 +1,18 @@
 //! Checks that keys contain the distribution columns, where `tables::unique` cannot enforce other keys.
-#![allow(unsafe_code)]
 
 use pg::Report;
 use pg::lists::cells;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
-use crate::tables::unique::can_be_kept;
+use crate::tables::unique::can_enforce_new_keys;
 
 /// Refuses a PRIMARY KEY or UNIQUE over `keys` that lacks a distribution
 /// column; any other constraint passes.
 ///
 /// # Safety
 /// `constraint` is a valid Constraint.
+#[allow(unsafe_code)]
 pub unsafe fn check_unique_key(
     constraint: *mut pg_sys::Constraint,
     keys: &[String],
@@ -33,20 +33,21 @@ pub unsafe fn check_unique_key(
         .detail("PostgreSQL has it for tables without partitions only.")
         .hint("Add the constraint with its columns, and drop the index."));
     }
-    if can_be_kept() { Ok(()) } else { must_include(kind, keys, distribution) }
+    if can_enforce_new_keys() { Ok(()) } else { must_include(kind, keys, distribution) }
 }
 
 /// Refuses a unique index that lacks a distribution column and cannot be enforced.
 ///
 /// # Safety
 /// `statement` is a valid IndexStmt.
+#[allow(unsafe_code)]
 pub unsafe fn check_unique_index(
     statement: *mut pg_sys::IndexStmt,
     distribution: &[String],
 ) -> Result<(), Report> {
     // SAFETY: `statement` is a valid IndexStmt, with a list of IndexElem, without a name for expressions.
     unsafe {
-        if !(*statement).unique || can_be_kept() {
+        if !(*statement).unique || can_enforce_new_keys() {
             return Ok(());
         }
         let keys = cells::<pg_sys::IndexElem>((*statement).indexParams);

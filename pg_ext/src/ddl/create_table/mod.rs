@@ -1,5 +1,4 @@
 //! `CREATE TABLE … WITH (distributed_by = …)`.
-#![allow(unsafe_code)]
 
 pub mod in_distributed_schema;
 pub mod polarx;
@@ -74,6 +73,7 @@ struct Root {
 ///
 /// # Safety
 /// `pstmt` is valid and `statement` its CreateStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before(
     pstmt: *mut pg_sys::PlannedStmt,
     statement: *mut pg_sys::CreateStmt,
@@ -101,7 +101,7 @@ pub unsafe fn before(
         };
         let Some(mut distribution) = distribution.map_or_else(by_default, |it| Ok(Some(it)))?
         else {
-            refuse_partition_by_hand(statement)?;
+            refuse_managed_parent(statement)?;
             foreign_keys::refuse_reference_from_ordinary(statement.cast())?;
             return Ok(Step::Pass);
         };
@@ -166,6 +166,7 @@ pub unsafe fn before(
 ///
 /// # Safety
 /// `pstmt` is a valid CREATE TABLE.
+#[allow(unsafe_code)]
 pub unsafe fn leave_out_options(pstmt: *mut pg_sys::PlannedStmt, step: Step) -> Step {
     let finish = match step {
         Step::Pass => None,
@@ -189,6 +190,7 @@ pub unsafe fn leave_out_options(pstmt: *mut pg_sys::PlannedStmt, step: Step) -> 
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Option<*mut pg_sys::PlannedStmt> {
     // SAFETY: `pstmt` holds the statement that is about to run; the cast follows the tag; options are DefElems; the
     // copy lives as long as the statement runs.
@@ -254,6 +256,7 @@ impl CreatedTable {
 
     /// Gives the parent its leaves here and makes the same table everywhere
     /// else. The DDL lock is held.
+    #[allow(unsafe_code)]
     pub fn finish(&self) -> Result<(), Report> {
         // SAFETY: `self.name` is a C string that outlives the lookup.
         let rel = unsafe {
@@ -282,9 +285,9 @@ impl CreatedTable {
             }
             Some(count) => {
                 crate::catalog::ranges::refuse_replicas(group)?;
-                replicas::keep(group, count)
+                replicas::set_group_level(group, count)
             }
-            None => by_default().map_or(Ok(()), |count| replicas::keep(group, count)),
+            None => by_default().map_or(Ok(()), |count| replicas::set_group_level(group, count)),
         }
     }
 
@@ -345,7 +348,7 @@ impl Root {
             self.group_id,
             &format!("cannot colocate with table \"{}\"", self.name),
         )?;
-        replicas::settle_group(self.group_id).map(drop)
+        replicas::drop_unable_to_follow(self.group_id).map(drop)
     }
 
     /// Colocated tables must hash alike, if there is a choice of partitions: the same types and
@@ -370,6 +373,7 @@ impl Root {
 
 /// Type and collation of a distribution column that exists: PostgreSQL has
 /// just made it part of the partition key.
+#[allow(unsafe_code)]
 fn key_column(rel: pg_sys::Oid, column: &str) -> Result<(pg_sys::Oid, pg_sys::Oid), Report> {
     let missing = || unknown_column(column);
     let name = CString::new(column).map_err(|_| missing())?;
@@ -393,6 +397,7 @@ fn unknown_column(column: &str) -> Report {
     .hint("The option names columns of the table itself; names are folded to lower case unless quoted.")
 }
 
+#[allow(unsafe_code)]
 fn find_root((schema, name): &(Option<String>, String)) -> Result<Root, Report> {
     if let (Some(schema), true) = (schema, name.is_empty()) {
         let home = distributed_schemas::home_of(schema)?;
@@ -457,6 +462,7 @@ fn num_parts(distribution: &RequestedDistribution, root: Option<&Root>) -> Resul
 /// Runs the checks that need only the statement.
 ///
 /// SAFETY: `statement` is a valid CreateStmt.
+#[allow(unsafe_code)]
 unsafe fn check_shape(
     statement: *mut pg_sys::CreateStmt,
     distribution: &RequestedDistribution,
@@ -479,6 +485,7 @@ unsafe fn check_shape(
     }
 }
 
+#[allow(unsafe_code)]
 unsafe fn check_column(statement: *mut pg_sys::CreateStmt, column: &str) -> Result<(), Report> {
     // SAFETY: `statement` is a valid CreateStmt, and an element is read only if its tag is ColumnDef; typenameTypeId
     // raises for an unknown type what CREATE TABLE itself would.
@@ -498,6 +505,7 @@ unsafe fn check_column(statement: *mut pg_sys::CreateStmt, column: &str) -> Resu
 
 /// PRIMARY KEY and UNIQUE, at columns and at the table, must contain the
 /// distribution columns: uniqueness is enforced leaf by leaf.
+#[allow(unsafe_code)]
 unsafe fn check_unique_keys(
     statement: *mut pg_sys::CreateStmt,
     distribution: &[String],
@@ -530,14 +538,15 @@ unsafe fn check_unique_keys(
 ///
 /// # Safety
 /// `statement` is a valid CreateStmt.
-pub unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
+#[allow(unsafe_code)]
+pub unsafe fn refuse_managed_parent(statement: *mut pg_sys::CreateStmt) -> Result<(), Report> {
     // SAFETY: inhRelations holds RangeVars.
     let parents = unsafe { cells::<pg_sys::RangeVar>((*statement).inhRelations) };
     for parent in parents {
         // SAFETY: `parent` is a RangeVar of the statement.
         let Some(rel) = (unsafe { relation_of(parent) }) else { continue };
         if relation::is_leaf_schema(rel) {
-            return Err(partition_guard::leaf_by_hand(rel));
+            return Err(partition_guard::direct_change_error(rel));
         }
         if registry()?.replicated_of(rel).is_some() {
             return Err(Report::new(
@@ -568,6 +577,7 @@ pub unsafe fn refuse_partition_by_hand(statement: *mut pg_sys::CreateStmt) -> Re
 /// PARTITION BY may repeat the distribution columns, or ask for ranges as the option `partition_by` does.
 ///
 /// SAFETY: null or a valid PartitionSpec.
+#[allow(unsafe_code)]
 unsafe fn take_partition_key(
     spec: *mut pg_sys::PartitionSpec,
     distribution: &mut RequestedDistribution,

@@ -3,7 +3,6 @@
 //! A table is locked against writing, and put out of the way by changes of its catalogue rows, which other sessions do
 //! not see before the end: they go on reading it. Then a sharded table is created from its definition on all nodes, the
 //! rows are copied, and what would act on them (triggers, policies, foreign keys) comes last.
-#![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
 
@@ -29,8 +28,8 @@ use crate::ddl::common::dependents::refuse_subscribed;
 use crate::ddl::create_table::CreatedTable;
 use crate::ddl::sequences::options::share_used_sequences;
 use crate::ddl::{foreign_keys, sequences};
+use crate::schema_change::cutover_record::record_cutover;
 use crate::schema_change::send;
-use crate::schema_change::switched::note_switch;
 use crate::tables::unique;
 
 /// Pages that one statement copies.
@@ -52,7 +51,7 @@ pub fn convert_together(mut changes: Vec<Change>, views: &[String]) -> Result<()
     changes.iter().try_for_each(Change::attach)?;
     changes
         .iter()
-        .try_for_each(|it| unique::keep_new_keys(parent_of_definition(&it.definition)?))?;
+        .try_for_each(|it| unique::enforce_new_keys(parent_of_definition(&it.definition)?))?;
     changes.iter().try_for_each(Change::add_foreign_keys)
 }
 
@@ -162,6 +161,7 @@ impl Change {
     }
 
     /// Makes the new table on every node, with the rows and nothing that acts on them.
+    #[allow(unsafe_code)]
     pub fn make(&self) -> Result<(), Report> {
         let _acting = ActingAs::user(self.owner);
         let bare = bare_definition(&self.definition);
@@ -175,7 +175,7 @@ impl Change {
         send::send_to_all(&NodeCommand::CreateTable(bare))?;
         // SAFETY: the transaction has locked the old table.
         if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
-            note_switch(&self.definition.qualified_name())?;
+            record_cutover(&self.definition.qualified_name())?;
         }
         self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))
     }
@@ -202,7 +202,7 @@ impl Change {
 /// Each partition checks its own rows, so unique keys must have the distribution columns, unless there is one partition
 /// or `tables::unique` enforces them.
 fn check_keys(rel: pg_sys::Oid, definition: &TableDefinition) -> Result<(), Report> {
-    if definition.placement.len() == 1 || unique::can_be_kept() {
+    if definition.placement.len() == 1 || unique::can_enforce_new_keys() {
         return Ok(());
     }
     let _acting = ActingAs::owner_of_the_catalogs();

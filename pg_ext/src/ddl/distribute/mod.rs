@@ -1,6 +1,5 @@
 //! Turning a filled table into a sharded one: `shardman.distribute_table` and
 //! `CREATE TABLE … WITH (distributed_by = …) AS`; or by the latter into a replicated one.
-#![allow(unsafe_code)]
 
 pub mod conversion;
 
@@ -16,7 +15,9 @@ use pgrx::prelude::*;
 use super::common::conversion::{check_session, storage_of};
 use super::common::dependents;
 use super::common::keyless::possible_columns;
-use super::common::options::{option_error, print_parameter, read_options, without_ours};
+use super::common::options::{
+    option_error, print_parameter, read_options, without_shardman_options,
+};
 use super::common::step::{Finish, Step};
 use super::common::table_kind::{REPLICATED, SHARDED};
 use super::create_table::{in_distributed_schema, polarx};
@@ -105,6 +106,7 @@ enum FilledKind {
 ///
 /// # Safety
 /// `pstmt` is a valid statement of that kind.
+#[allow(unsafe_code)]
 pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
     // SAFETY: `pstmt` holds the statement that is about to run; the grammar makes an IntoClause.
     unsafe {
@@ -158,7 +160,7 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
         let into = (*(*copy).utilityStmt.cast::<pg_sys::CreateTableAsStmt>()).into;
         (*into).options = match kind {
             FilledKind::Sharded(..) => std::ptr::null_mut(),
-            FilledKind::Replicated(_) => without_ours((*into).options),
+            FilledKind::Replicated(_) => without_shardman_options((*into).options),
         };
         if existing != pg_sys::InvalidOid {
             // PostgreSQL reports the existing table by an error, or a notice under IF NOT EXISTS.
@@ -177,18 +179,20 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
 /// Runs a CREATE TABLE AS without the options that declare the table ordinary.
 ///
 /// SAFETY: `pstmt` is a valid CREATE TABLE AS.
+#[allow(unsafe_code)]
 unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Step {
     // SAFETY: `pstmt` holds the statement that is about to run; the copy lives as long as the statement runs.
     unsafe {
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let into = (*(*copy).utilityStmt.cast::<pg_sys::CreateTableAsStmt>()).into;
-        (*into).options = without_ours((*into).options);
+        (*into).options = without_shardman_options((*into).options);
         Step::Run { statement: copy, finish: None }
     }
 }
 
 impl FilledTable {
     /// Converts the table into a sharded or replicated one, as requested.
+    #[allow(unsafe_code)]
     pub fn finish(&self) -> Result<(), Report> {
         // SAFETY: `self.name` is a C string that outlives the lookup.
         let rel = unsafe {
@@ -249,6 +253,7 @@ struct Facts {
 }
 
 impl Facts {
+    #[allow(unsafe_code)]
     fn of(rel: pg_sys::Oid) -> Result<Self, Report> {
         // SAFETY: the entry is read while it is open.
         unsafe {

@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL reports every object that it drops, however far CASCADE has reached. A part of a managed table is dropped
 //! on every node or not at all: a column that one node alone has lost takes its values with it.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 
@@ -18,7 +17,7 @@ use crate::catalog::{ActingAs, queries, read_latest, registry};
 use crate::ddl::common::broadcast_state::{is_broadcast_to_all, is_broadcasting};
 use crate::ddl::common::drop_permit::is_permitted;
 use crate::ddl::common::in_use::{
-    check_table_not_moving, tables_not_while_moving, with_log_or_replicas,
+    check_table_not_moving, prepare_tables_for_ddl, with_log_or_replicas,
 };
 use crate::ddl::common::step::Reach;
 use crate::ddl::replicated::alter;
@@ -171,6 +170,7 @@ fn managed_table(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
 }
 
 /// Describes an object for a message, with the table's name in place of a partition's.
+#[allow(unsafe_code)]
 fn describe(
     class: pg_sys::Oid,
     object: pg_sys::Oid,
@@ -198,7 +198,7 @@ fn describe(
 pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
     for (rel, has_other_shape) in REACHED.take().into_iter().filter(|it| !named.contains(&it.0)) {
         match has_other_shape {
-            true => tables_not_while_moving(&[rel])?,
+            true => prepare_tables_for_ddl(&[rel])?,
             false => check_table_not_moving(rel)?,
         }
         let registry = registry()?;

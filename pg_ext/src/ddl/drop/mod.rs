@@ -1,6 +1,5 @@
 //! `DROP TABLE` of managed tables and `DROP INDEX` of their indexes; `DROP SCHEMA` and `DROP OWNED`
 //! that take some with them.
-#![allow(unsafe_code)]
 
 pub mod cascade;
 
@@ -16,8 +15,8 @@ use pgrx::prelude::*;
 
 use super::common::broadcast_state::is_broadcasting;
 use super::common::drop_permit::{end_permit, permit};
-use super::common::in_use::{check_table_not_moving, tables_not_while_moving};
-use super::common::partition_guard::{is_off_limits, leaf_by_hand};
+use super::common::in_use::{check_table_not_moving, prepare_tables_for_ddl};
+use super::common::partition_guard::{direct_change_error, is_off_limits};
 use super::common::range_limits;
 use super::common::step::{Finish, Reach, Step};
 use super::common::stored_names::before_rename_or_drop;
@@ -27,7 +26,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{note_changed_placement, registry, unregister_table};
 use crate::ha::replicas;
 use crate::node::session_kind::is_node_session;
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
 use crate::tables::{replicated, row_log};
@@ -50,6 +49,7 @@ pub struct DroppedObjects {
 ///
 /// # Safety
 /// `statement` is a valid DropStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     use pg_sys::ObjectType::*;
     // SAFETY: `statement` is a valid DropStmt.
@@ -74,7 +74,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
             .collect::<Vec<_>>()
     };
     if let Some(leaf) = named().iter().find(|rel| is_off_limits(**rel)) {
-        return Err(leaf_by_hand(*leaf));
+        return Err(direct_change_error(*leaf));
     }
     let goes_along = |rel: &pg_sys::Oid| is_broadcast() && !is_temporary_relation(*rel);
     // SAFETY: `statement` is a valid DropStmt. A name that is not found may be one elsewhere.
@@ -91,12 +91,12 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     before_rename_or_drop(&tables)?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;
-    tables.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
+    tables.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
     tables.iter().try_for_each(|rel| replicated::before_change(*rel))?;
     let mut followed = Vec::new();
     if kind == OBJECT_INDEX {
         for rel in tables {
-            followed.extend(replicas::settle(rel)?.then_some(rel));
+            followed.extend(replicas::drain_streams(rel)?.then_some(rel));
         }
     } else {
         drop_replicas(&tables)?;
@@ -124,9 +124,9 @@ fn drop_replicas(rels: &[pg_sys::Oid]) -> Result<(), Report> {
     rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
         let mut group = registry.tables().iter().filter(|it| it.group_id == table.group_id);
         if group.all(|it| rels.contains(&it.rel)) {
-            return replicas::before_change(table.group_id);
+            return replicas::drop_all_for_change(table.group_id);
         }
-        replicas::settle_group(table.group_id)?;
+        replicas::drop_unable_to_follow(table.group_id)?;
         replicas::drop_table(table.table_id)
     })
 }
@@ -144,6 +144,7 @@ fn is_broadcast() -> bool {
 /// Schemas that hold managed tables are on every node, and go on every node.
 ///
 /// SAFETY: the objects of the statement are strings.
+#[allow(unsafe_code)]
 unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
     // SAFETY: the objects of DROP SCHEMA are Strings.
     let names: Vec<_> = unsafe {
@@ -174,6 +175,7 @@ unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
 ///
 /// # Safety
 /// `statement` is a valid DropOwnedStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before_owned(statement: *mut pg_sys::DropOwnedStmt) -> Result<Step, Report> {
     // SAFETY: `statement` is a valid DropOwnedStmt, with a list of RoleSpec; unknown roles raise what PostgreSQL would.
     unsafe {
@@ -200,10 +202,10 @@ fn drop_with_tables(
     is_whole: bool,
 ) -> Result<Step, Report> {
     let rels = with_partitions(&rels)?;
-    tables_not_while_moving(&rels)?;
+    prepare_tables_for_ddl(&rels)?;
     before_rename_or_drop(&rels)?;
     rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
-    rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
+    rels.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
     let registry = registry()?;
     let tables = rels.iter().filter_map(|rel| registry.managed_id(*rel)).collect();
     permit(rels);

@@ -1,5 +1,4 @@
 //! Adding and dropping foreign keys of a parent.
-#![allow(unsafe_code)]
 
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
@@ -11,8 +10,8 @@ use pg::{Report, compat, rows, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::checks::{check_reference, refuse_moving_actions};
+use super::clauses::Taken;
 use super::leaves::enforce;
-use super::taken::Taken;
 use crate::catalog::constraints::set_validated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
@@ -20,12 +19,13 @@ use crate::catalog::{ActingAs, definition_of, registry};
 use crate::ddl::common::range_limits;
 use crate::partitions::hide::Hidden;
 use crate::schema_change::send;
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::tables::references;
 use crate::txn::statement_snapshot::LatestHere;
 
 /// Adds the foreign keys of a user's statement to the sharded table `rel`, which has its leaves, here and on all other
 /// nodes. The DDL lock is held.
+#[allow(unsafe_code)]
 pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
     references::check_new(rel, &taken.validated)?;
     if taken.is_empty() {
@@ -41,7 +41,7 @@ pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
             // SAFETY: `Taken` holds valid foreign-key constraints.
             unsafe { check_reference(*constraint, rel, referenced) }?;
             if referenced != rel {
-                keep_off(referenced, TableLock::AccessExclusive)?;
+                lock_on_all_nodes(referenced, TableLock::AccessExclusive)?;
             }
         }
         let run = || {
@@ -111,6 +111,7 @@ pub fn drop_named(table: TableId, names: &[String]) -> Result<(), Report> {
 /// must be validated.
 ///
 /// SAFETY: a valid Constraint that may be modified.
+#[allow(unsafe_code)]
 unsafe fn take_validity(constraint: *mut pg_sys::Constraint) -> bool {
     // SAFETY: `constraint` is a valid Constraint.
     unsafe {
@@ -145,7 +146,7 @@ fn add_to_parent(
         drop_triggers(constraint, rel, referenced)?;
         if !references::stays_on_a_node(constraint, rel, referenced)? {
             range_limits::refuse_reference_between_nodes(rel)?;
-            references::keep(constraint)?;
+            references::create_triggers(constraint)?;
         }
         if !is_valid {
             set_validated(constraint, rel, false)?;
@@ -158,6 +159,7 @@ fn add_to_parent(
 /// they mean to the user.
 ///
 /// SAFETY: a valid foreign-key Constraint in a live memory context.
+#[allow(unsafe_code)]
 unsafe fn run_alter_table(
     rel: pg_sys::Oid,
     constraint: *mut pg_sys::Constraint,

@@ -1,16 +1,15 @@
 //! Checks which foreign keys from and to managed tables are allowed.
-#![allow(unsafe_code)]
 
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::{Report, syscache};
 use pgrx::prelude::*;
 
-use super::taken::referenced_name;
+use super::clauses::referenced_name;
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::keyless::is_whole_table;
-use crate::ddl::common::partition_guard::leaf_by_hand;
+use crate::ddl::common::partition_guard::direct_change_error;
 use crate::ddl::common::range_limits;
 use crate::tables::replicated::{Key, root_of};
 use crate::tables::row_log;
@@ -19,6 +18,7 @@ use crate::tables::row_log;
 ///
 /// # Safety
 /// `constraint` is a valid foreign-key Constraint.
+#[allow(unsafe_code)]
 pub unsafe fn check_reference(
     constraint: *mut pg_sys::Constraint,
     rel: pg_sys::Oid,
@@ -93,11 +93,12 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
 ///
 /// # Safety
 /// `statement` is a valid utility statement, of a table that is not sharded.
+#[allow(unsafe_code)]
 pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Result<(), Report> {
     // SAFETY: `statement` is a valid utility statement.
     for (constraint, referenced) in unsafe { references_in(statement) } {
         if is_leaf_schema(referenced) {
-            return Err(leaf_by_hand(referenced));
+            return Err(direct_change_error(referenced));
         }
         if registry()?.table_of(referenced).is_none() {
             root_of(referenced).map_or(Ok(()), |_| check_referenced(referenced))?;
@@ -117,6 +118,7 @@ pub unsafe fn refuse_reference_from_outside(statement: *mut pg_sys::Node) -> Res
 ///
 /// # Safety
 /// `statement` is a valid utility statement, of a table that is neither sharded nor replicated.
+#[allow(unsafe_code)]
 pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Result<(), Report> {
     // SAFETY: `statement` is a valid utility statement.
     for (_, referenced) in unsafe { references_in(statement) } {
@@ -139,6 +141,7 @@ pub unsafe fn refuse_reference_from_ordinary(statement: *mut pg_sys::Node) -> Re
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn fence_referenced(statement: *mut pg_sys::Node) -> Result<(), Report> {
     // SAFETY: `statement` is a valid utility statement.
     let mut references = unsafe { references_in(statement) }.into_iter();
@@ -149,6 +152,7 @@ pub unsafe fn fence_referenced(statement: *mut pg_sys::Node) -> Result<(), Repor
 /// they refer to, as far as those exist.
 ///
 /// SAFETY: a valid utility statement.
+#[allow(unsafe_code)]
 unsafe fn references_in(
     statement: *mut pg_sys::Node,
 ) -> Vec<(*mut pg_sys::Constraint, pg_sys::Oid)> {

@@ -15,7 +15,7 @@ pub fn follow() -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     // The foreign keys of leaves may be newer than the transaction's snapshot.
     let _latest = LatestHere::begin();
-    references::align_all()?;
+    references::update_all_triggers()?;
     rename_and_defer()?;
     validate()
 }

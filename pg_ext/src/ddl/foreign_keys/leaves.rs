@@ -1,5 +1,4 @@
 //! The foreign keys of leaves, which enforce those of their parents.
-#![allow(unsafe_code)]
 
 use cluster::sharding::NOT_VALID;
 use pg::rows::Required;
@@ -45,12 +44,12 @@ pub fn enforce(rel: Oid, partition: Option<u16>) -> Result<(), Report> {
 }
 
 /// Adds the missing foreign keys of a partition without checking its rows, which come from one that had the keys.
-pub fn enforce_from_now_on(rel: Oid, partition: u16) -> Result<(), Report> {
+pub fn enforce_without_validation(rel: Oid, partition: u16) -> Result<(), Report> {
     add_missing(rel, Some(partition), false)
 }
 
 fn add_missing(rel: Oid, partition: Option<u16>, validates: bool) -> Result<(), Report> {
-    references::align(rel)?;
+    references::update_triggers(rel)?;
     let missing = missing_keys(rel, partition)?;
     if missing.is_empty() {
         return Ok(());
@@ -125,6 +124,7 @@ fn missing_keys(rel: Oid, partition: Option<u16>) -> Result<Vec<Missing>, Report
 }
 
 /// Makes a leaf's new foreign key depend on the parent's, and marks it valid if it `is_known` to hold.
+#[allow(unsafe_code)]
 fn link_to_parent(leaf: Oid, constraint: Oid, is_known: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     // The leaf's constraint has the name of the parent's.

@@ -7,21 +7,21 @@
 //! (`add.rs`). The leaves' constraints depend on it, so that they go with it.
 //!
 //! FOREIGN KEY clauses are taken out of CREATE TABLE and ALTER TABLE
-//! (`taken.rs`): they come last, when the tables and their leaves are there.
+//! (`clauses.rs`): they come last, when the tables and their leaves are there.
 
 mod add;
-mod around_type;
 pub mod checks;
+mod clauses;
 mod follow;
 mod leaves;
-mod taken;
+mod type_change;
 
 pub use add::{add, add_defined, add_defined_everywhere, drop_named, drop_parent_triggers};
-pub use around_type::drop_around_type_change;
 pub use checks::{
     fence_referenced, referencing_tables, refuse_reference_from_ordinary,
     refuse_reference_from_outside,
 };
+pub use clauses::{LeftOut, Taken, are_left_out, is_skipped, take_from_alter, take_from_create};
 pub use follow::follow;
-pub use leaves::{enforce, enforce_from_now_on, link_leaf_keys};
-pub use taken::{LeftOut, Taken, are_left_out, is_skipped, take_from_alter, take_from_create};
+pub use leaves::{enforce, enforce_without_validation, link_leaf_keys};
+pub use type_change::drop_around_type_change;

@@ -23,7 +23,6 @@ use crate::ddl::common::step::Step;
 use crate::ddl::common::target::check_top_level;
 use crate::ddl::redistribute;
 use crate::jobs::submit_and_wait;
-use crate::partitions::lookup;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::schema_change::recheck_after_wait;
 
@@ -270,7 +269,8 @@ unsafe fn describe(
         }
         // SAFETY: `statement` is a valid IndexStmt.
         unsafe { create_on(statement, &name) };
-        lookup::find(LEAF_SCHEMA, &name).map_or(Ok(()), catalog::check_printable_table)?;
+        relation::find_by_name(LEAF_SCHEMA, &name)
+            .map_or(Ok(()), catalog::check_printable_table)?;
         let described = {
             let _acting = ActingAs::owner_of_the_catalogs();
             Spi::get_one_with_args::<String>(

@@ -1,5 +1,4 @@
 //! `CREATE INDEX` on a sharded table.
-#![allow(unsafe_code)]
 
 use cluster::ddl::{NodeCommand, TableLock};
 use pg::relation::relation_of;
@@ -13,13 +12,13 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{self, ActingAs, registry};
 use crate::ddl::common::in_use::check_table_not_moving;
-use crate::ddl::common::partition_guard::{is_off_limits, leaf_by_hand};
+use crate::ddl::common::partition_guard::{direct_change_error, is_off_limits};
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::common::unique_keys::check_unique_index;
 use crate::ha::replicas;
 use crate::partitions::hide::Hidden;
 use crate::partitions::schema_rights::SchemaRights;
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
 use crate::tables::{replicated, row_log};
@@ -40,6 +39,7 @@ pub struct CreatedIndex {
 ///
 /// # Safety
 /// `statement` is a valid IndexStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before(
     statement: *mut pg_sys::IndexStmt,
     context: pg_sys::ProcessUtilityContext::Type,
@@ -50,7 +50,7 @@ pub unsafe fn before(
         (parent, (*statement).unique, (*statement).concurrent)
     };
     if is_off_limits(parent) {
-        return Err(leaf_by_hand(parent));
+        return Err(direct_change_error(parent));
     }
     let registry = registry()?;
     if registry.managed_id(parent).is_none() {
@@ -67,9 +67,9 @@ pub unsafe fn before(
     lock_ddl()?;
     check_table_not_moving(parent)?;
     row_log::before_addition(parent)?;
-    keep_off(parent, TableLock::Share)?;
+    lock_on_all_nodes(parent, TableLock::Share)?;
     replicated::before_change(parent)?;
-    let replicas_follow = replicas::settle(parent)?;
+    let replicas_follow = replicas::drain_streams(parent)?;
     let hides = is_unique && registry.table_of(parent).is_some();
     let hidden = hides.then(|| Hidden::hide(parent)).transpose()?;
     let indexes_before = indexes_of(parent)?;
@@ -146,6 +146,7 @@ fn indexes_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     Ok(indexes.unwrap_or_default())
 }
 
+#[allow(unsafe_code)]
 fn describe_index(index: pg_sys::Oid) -> Result<String, Report> {
     // SAFETY: the lookup takes any OID, and raises an error if it is not an index.
     catalog::check_printable_table(unsafe { pg_sys::IndexGetRelation(index, false) })?;

@@ -1,5 +1,4 @@
 //! LOCK TABLE of a view locks the view's tables. Those that are sharded or replicated are locked on all nodes first.
-#![allow(unsafe_code)]
 
 use pg::relation::qualified_name;
 use pg::rows::Required;
@@ -47,6 +46,7 @@ const READ: &str = "
 ///
 /// # Safety
 /// `lock` is a valid statement that is about to run.
+#[allow(unsafe_code)]
 pub unsafe fn before(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
     // SAFETY: the statement is valid; the user is a variable of the backend.
     let (named, mode, is_nowait, user) =

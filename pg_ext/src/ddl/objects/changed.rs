@@ -10,7 +10,7 @@ use pg::{Report, locks, rows, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::objects::{
-    addresses, query_json_array, relation_address, with_names_of_the_system,
+    addresses, query_json_array, relation_address, with_portable_printing,
 };
 use crate::catalog::{find_catalog, queries};
 use crate::ddl::common::distributed_schemas;
@@ -139,7 +139,7 @@ unsafe fn objects_named_together(
 unsafe fn of_roles(roles: *mut pg_sys::List, kinds: &str) -> Result<Vec<ObjectAddress>, Report> {
     // SAFETY: `roles` is a list of RoleSpec.
     let roles = unsafe { oids_of(roles) };
-    with_names_of_the_system(|| {
+    with_portable_printing(|| {
         query_json_array(
             "SELECT json_agg(json_build_array(d.classid::bigint, d.objid::bigint))::text
              FROM pg_shdepend AS d JOIN pg_database AS b ON b.oid = d.dbid
@@ -164,7 +164,7 @@ fn is_needed(objects: &[ObjectAddress]) -> Result<bool, Report> {
     let Some(source) = find_catalog(c"sharded_table") else { return Ok(false) };
     let [catalogs, ids] = addresses(objects);
     let arguments = [catalogs, ids, distributed_schemas::all()?.into()];
-    with_names_of_the_system(|| {
+    with_portable_printing(|| {
         let found = queries::read_latest(source, include_str!("users.sql"), &arguments)?;
         rows::parse_first(&found)
     })

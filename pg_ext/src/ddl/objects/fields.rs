@@ -9,7 +9,7 @@ use pg::{Report, rows, session};
 use pgrx::prelude::*;
 
 use super::stored_values::TypeChange;
-use crate::catalog::objects::with_names_of_the_system;
+use crate::catalog::objects::with_portable_printing;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{ActingAs, catalog, queries, registry};
@@ -73,7 +73,7 @@ fn is_in_script() -> bool {
 fn distributed_by(types: &[pg_sys::Oid]) -> Result<Option<pg_sys::Oid>, Report> {
     let (source, query) = (catalog(c"sharded_table")?, include_str!("partitioned_by.sql"));
     let found =
-        with_names_of_the_system(|| queries::read_latest(source, query, &[types.to_vec().into()]))?;
+        with_portable_printing(|| queries::read_latest(source, query, &[types.to_vec().into()]))?;
     let found = rows::parse_all::<pg_sys::Oid>(&found)?;
     let is_kept = |rel: &pg_sys::Oid| found.contains(rel) && !is_permitted(*rel);
     Ok(registry()?.tables().iter().map(|table| table.rel).find(is_kept))

@@ -7,7 +7,7 @@ use pg::strings::text_of;
 use pgrx::prelude::*;
 
 use super::changed::granted_objects;
-use crate::catalog::objects::{addresses, relation_address, with_names_of_the_system};
+use crate::catalog::objects::{addresses, relation_address, with_portable_printing};
 use crate::catalog::queries;
 
 /// Refuses a GRANT or REVOKE that the user may make in the name of several roles. PostgreSQL takes
@@ -32,7 +32,7 @@ pub unsafe fn check_grantor(statement: *mut pg_sys::Node) -> Result<(), Report> 
     let [catalogs, ids] = addresses(&objects);
     let arguments = [catalogs, ids, kind.into(), names.into(), privileges.into(), user.into()];
     let query = include_str!("possible_grantors.sql");
-    let found = with_names_of_the_system(|| {
+    let found = with_portable_printing(|| {
         queries::read_latest(pg_sys::RelationRelationId, query, &arguments)
     })?;
     let Some([Some(object), Some(roles)]) = found.first().map(Vec::as_slice) else { return Ok(()) };

@@ -1,6 +1,5 @@
 //! `shardman.broadcast_all_sql`, `broadcast_sql` and `broadcast_query`: a text
 //! that runs on every node, as the user who asks and in the user's transaction.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::ptr::null_mut;
@@ -68,6 +67,7 @@ fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
 
 /// Runs a statement that another node has broadcast: below the top level, so that nothing is
 /// trusted that the user could not do in a session of this node.
+#[allow(unsafe_code)]
 pub fn apply(
     statement: &str,
     settings: &[(String, String)],
@@ -103,6 +103,7 @@ fn query_rows(statement: &str) -> SetOfIterator<'static, String> {
 }
 
 /// The rows of a statement on this node, each value as text.
+#[allow(unsafe_code)]
 pub fn rows_here(statement: &str) -> Result<Vec<TextRow>, Report> {
     let query = CString::new(statement).map_err(|_| {
         Report::new(PgSqlErrorCode::ERRCODE_SYNTAX_ERROR, "the statement contains a zero byte")
@@ -132,6 +133,7 @@ pub fn rows_here(statement: &str) -> Result<Vec<TextRow>, Report> {
     }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_broadcast_query_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -141,6 +143,7 @@ pub extern "C-unwind" fn pg_finfo_broadcast_query_wrapper() -> &'static pg_sys::
 
 /// `shardman.broadcast_query(statement, include_rgid)`: no Rust type stands for
 /// rows whose columns the caller names.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn broadcast_query_wrapper(
@@ -151,6 +154,7 @@ pub unsafe extern "C-unwind" fn broadcast_query_wrapper(
     unsafe { pg::callback(|| Ok(broadcast_query(call)?)) }
 }
 
+#[allow(unsafe_code)]
 unsafe fn broadcast_query(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
     // SAFETY: `call` has two arguments, which are not null because the function is strict.
     unsafe {
@@ -165,6 +169,7 @@ unsafe fn broadcast_query(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datu
 ///
 /// # Safety
 /// `call` is that of such a function.
+#[allow(unsafe_code)]
 pub unsafe fn fill(
     call: pg_sys::FunctionCallInfo,
     rows: Vec<TextRow>,

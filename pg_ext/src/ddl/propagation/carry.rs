@@ -1,5 +1,4 @@
 //! A user's statement that runs on every node as it was written.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 
@@ -15,23 +14,23 @@ use pg::relation::{printed_name, qualified_name, relation_of};
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 
-use super::named_together::SubjectFilter;
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
-use super::one_node::{is_of_this_node, read_by_view, subject_of};
+use super::relation_lists::SubjectFilter;
 use super::row_dependence::{
     ForCopies, for_copies, may_drop_keys, needs_every_node, takes_present_rows,
 };
+use super::subject::{is_of_this_node, read_by_view, subject_of};
 use super::{overloads, schema_elements, shadowed};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ActingAs, definition_of, registry};
 use crate::ddl::alter_table::add_serial::{self, AddedSerials};
-use crate::ddl::alter_table::one_value::{self, Received, Values};
+use crate::ddl::alter_table::computed_values::{self, Received, Values};
 use crate::ddl::common::align::align;
 use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::ddl::common::detach::Aside;
-use crate::ddl::common::in_use::{check_table_not_moving, tables_not_while_moving};
+use crate::ddl::common::in_use::{check_table_not_moving, prepare_tables_for_ddl};
 use crate::ddl::common::statement_settings::settings_for;
 use crate::ddl::common::step::{self, Finish, Step};
 use crate::ddl::common::stored_names::{before_rename_or_drop, renames_or_drops};
@@ -51,8 +50,8 @@ use crate::ddl::sequences::{self, SequenceChange};
 use crate::ddl::{alter_table, tablespace};
 use crate::ha::replicas;
 use crate::node::session_kind::is_node_session;
-use crate::schema_change::dependencies::{bring_along, bring_needs_of, bring_objects};
-use crate::schema_change::table_locks::{keep_off, lock_of};
+use crate::schema_change::dependencies::{bring_needs_of, bring_objects, send_dependencies};
+use crate::schema_change::table_locks::{lock_of, lock_on_all_nodes};
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
 use crate::tables::{replicated, row_log};
@@ -96,6 +95,7 @@ pub struct CarriedHere {
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement of `query`, NUL-terminated.
+#[allow(unsafe_code)]
 pub unsafe fn before(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,
@@ -158,6 +158,7 @@ pub unsafe fn before(
 }
 
 /// Whether a statement alters default privileges, which must be the same on every node.
+#[allow(unsafe_code)]
 unsafe fn concerns_new_objects(statement: *mut pg_sys::Node) -> bool {
     // SAFETY: every node has a tag.
     unsafe { (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt }
@@ -165,6 +166,7 @@ unsafe fn concerns_new_objects(statement: *mut pg_sys::Node) -> bool {
 
 /// Whether a statement is LOCK TABLE in ACCESS SHARE mode, which pg_dump runs in a read-only transaction. A local lock
 /// suffices: it blocks only statements that need this node's copy of the table, too.
+#[allow(unsafe_code)]
 unsafe fn is_lock_for_reading(statement: *mut pg_sys::Node) -> bool {
     // SAFETY: the cast follows the tag.
     unsafe {
@@ -174,6 +176,7 @@ unsafe fn is_lock_for_reading(statement: *mut pg_sys::Node) -> bool {
 }
 
 /// Whether a statement is LOCK TABLE … NOWAIT.
+#[allow(unsafe_code)]
 unsafe fn is_lock_nowait(statement: *mut pg_sys::Node) -> bool {
     // SAFETY: the cast follows the tag.
     unsafe {
@@ -183,6 +186,7 @@ unsafe fn is_lock_nowait(statement: *mut pg_sys::Node) -> bool {
 }
 
 /// SAFETY: `pstmt` is a valid utility statement of the C string `query`.
+#[allow(unsafe_code)]
 unsafe fn carry(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,
@@ -294,7 +298,7 @@ unsafe fn carry(
         // SAFETY: `node` is the utility statement of `pstmt`.
         let lock = unsafe { lock_of(node, coverage) };
         if let Some(lock) = lock.filter(|_| coverage.is_schema_change()) {
-            keep_off(rel, lock)?;
+            lock_on_all_nodes(rel, lock)?;
         }
         if tag == "ALTER TABLE" {
             // SAFETY: `node` is the utility statement of `pstmt`.
@@ -327,19 +331,22 @@ unsafe fn carry(
                             row_log::before_drop(rel)?;
                         }
                     }
-                    let values = one_value::compute(node.cast(), query, rel)?;
+                    let values = computed_values::compute(node.cast(), query, rel)?;
                     here.sends_rows = alter::check_alter(node.cast(), &values)?;
                     here.dropped = foreign_keys::drop_around_type_change(node.cast(), rel)?;
-                    if one_value::needs_rewrite(node.cast(), &values.computed) {
+                    if computed_values::needs_rewrite(node.cast(), &values.computed) {
                         rest = pg_sys::copyObjectImpl(pstmt.cast()).cast::<pg_sys::PlannedStmt>();
-                        one_value::substitute_values((*rest).utilityStmt.cast(), &values.computed)?;
+                        computed_values::substitute_values(
+                            (*rest).utilityStmt.cast(),
+                            &values.computed,
+                        )?;
                     }
                     here.carried.computed.clone_from(&values.computed);
                     here.values = values;
                 }
                 pg_sys::NodeTag::T_AlterTableStmt => {
                     here.carried.foreign_leaves = alter_table::check(node.cast(), rel)?;
-                    let values = one_value::compute(node.cast(), query, rel)?;
+                    let values = computed_values::compute(node.cast(), query, rel)?;
                     values.of_each_node.first().map_or(Ok(()), |it| Err(it.refusal()))?;
                     here.carried.computed = values.computed;
                     here.values.used = values.used;
@@ -355,14 +362,14 @@ unsafe fn carry(
                         (*copy).utilityStmt = serials.statement;
                     }
                     let alter: *mut pg_sys::AlterTableStmt = (*copy).utilityStmt.cast();
-                    one_value::substitute_values(alter, &here.carried.computed)?;
+                    computed_values::substitute_values(alter, &here.carried.computed)?;
                     here.foreign_keys = foreign_keys::take_from_alter(alter)?;
                     if !here.foreign_keys.is_empty() {
                         here.is_foreign_keys_only = (*alter).cmds.is_null();
                     }
                     if !here.foreign_keys.is_empty()
                         || here.serials.is_some()
-                        || one_value::needs_rewrite(node.cast(), &here.carried.computed)
+                        || computed_values::needs_rewrite(node.cast(), &here.carried.computed)
                     {
                         rest = copy;
                     }
@@ -389,8 +396,8 @@ fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, R
     check_table_not_moving(rel)?;
     match for_copies {
         ForCopies::Nothing => Ok(false),
-        ForCopies::TheSame if replicas::can_follow(rel)? => replicas::settle(rel),
-        _ => tables_not_while_moving(&[rel]).map(|()| false),
+        ForCopies::TheSame if replicas::can_follow(rel)? => replicas::drain_streams(rel),
+        _ => prepare_tables_for_ddl(&[rel]).map(|()| false),
     }
 }
 
@@ -405,10 +412,11 @@ impl CarriedHere {
     }
 
     /// Aligns the leaves with their parent, and sends the statement to the other nodes.
+    #[allow(unsafe_code)]
     pub fn finish(&self) -> Result<(), Report> {
         transaction::next_command();
         if let Some(rel) = self.table {
-            one_value::drop_temporary_defaults(rel, &self.carried.computed)?;
+            computed_values::drop_temporary_defaults(rel, &self.carried.computed)?;
         }
         let is_new = self.table.map_or(Ok(false), sequences::register_owned_sequences)?;
         self.aside.as_ref().map_or(Ok(()), Aside::put_back)?;
@@ -430,7 +438,7 @@ impl CarriedHere {
             share_used_sequences(rel)?;
             check_result(rel)?;
             if self.may_need_more {
-                bring_along(rel)?;
+                send_dependencies(rel)?;
             }
             bring_objects(&self.values.used)?;
         }
@@ -458,7 +466,7 @@ impl CarriedHere {
         if let Some(rel) = self.table {
             foreign_keys::add(rel, &self.foreign_keys)?;
             if self.replicas_follow && !replicas::can_follow(rel)? {
-                tables_not_while_moving(&[rel])?;
+                prepare_tables_for_ddl(&[rel])?;
             }
             if self.sends_rows {
                 replicated::send_again(rel)?;
@@ -469,6 +477,7 @@ impl CarriedHere {
 }
 
 /// Applies a statement that another node has forwarded, as the statement's user.
+#[allow(unsafe_code)]
 pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     if !is_here(&carried.subject)? {
@@ -498,7 +507,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
         let run = || Ok(Spi::run(&carried.statement)?);
         overloads::run_checked(carried.overloads.as_ref(), &carried.statement, run)?;
     }
-    rel.map_or(Ok(()), |rel| one_value::drop_temporary_defaults(rel, &carried.computed))?;
+    rel.map_or(Ok(()), |rel| computed_values::drop_temporary_defaults(rel, &carried.computed))?;
     transaction::next_command();
     shadowed::check_resolved(&carried.names_after)?;
     // Constraints are renamed while the replicas are still attached.
@@ -523,6 +532,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
     // SAFETY: `pstmt` holds the statement that is about to run; the cast follows the tag; the copy is ours.
     unsafe {
@@ -531,11 +541,11 @@ pub unsafe fn as_on_coordinator(pstmt: *mut pg_sys::PlannedStmt) -> Result<Optio
         }
         let computed = Received::take();
         let has_keys = foreign_keys::are_left_out((*pstmt).utilityStmt);
-        if !one_value::needs_rewrite((*pstmt).utilityStmt.cast(), &computed) && !has_keys {
+        if !computed_values::needs_rewrite((*pstmt).utilityStmt.cast(), &computed) && !has_keys {
             return Ok(None);
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
-        one_value::substitute_values((*copy).utilityStmt.cast(), &computed)?;
+        computed_values::substitute_values((*copy).utilityStmt.cast(), &computed)?;
         if has_keys {
             foreign_keys::take_from_alter((*copy).utilityStmt.cast())?;
         }
@@ -602,6 +612,7 @@ fn new_constraints(rel: pg_sys::Oid, before: &[pg_sys::Oid]) -> Result<Vec<Strin
 }
 
 /// The statement's own part of the query string.
+#[allow(unsafe_code)]
 unsafe fn statement_text(
     pstmt: *mut pg_sys::PlannedStmt,
     query: *const std::ffi::c_char,

@@ -2,10 +2,10 @@
 
 pub mod broadcast;
 pub mod carry;
-pub mod named_together;
 mod node_local;
-mod one_node;
 mod overloads;
+pub mod relation_lists;
 mod row_dependence;
 mod schema_elements;
 mod shadowed;
+mod subject;

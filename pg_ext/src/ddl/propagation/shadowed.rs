@@ -1,5 +1,4 @@
 //! Names that mean one object in this session and another on other nodes.
-#![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -100,6 +99,7 @@ pub fn check_resolved(names: &[ResolvedName]) -> Result<(), Report> {
     Ok(())
 }
 
+#[allow(unsafe_code)]
 fn is_temporary(schema: Oid) -> bool {
     // SAFETY: reads a variable of the backend.
     unsafe { pg_sys::isTempNamespace(schema) }
@@ -111,6 +111,7 @@ impl Kind {
         path.iter().copied().find(|schema| having.contains(schema))
     }
 
+    #[allow(unsafe_code)]
     fn schemas_with(&self, name: &str) -> Vec<Oid> {
         let clipped = &name[..name.floor_char_boundary(pg_sys::NAMEDATALEN as usize - 1)];
         let Ok(name) = CString::new(clipped) else { return Vec::new() };

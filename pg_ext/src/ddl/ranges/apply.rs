@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::tablespaces::tablespace_clause;
 use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
-use crate::ddl::foreign_keys::{enforce, enforce_from_now_on};
+use crate::ddl::foreign_keys::{enforce, enforce_without_validation};
 use crate::partitions::schema_rights::SchemaRights;
 use crate::txn::statement_snapshot::LatestHere;
 
@@ -22,7 +22,7 @@ pub fn apply(table: TableId, change: &SubpartChange) -> Result<(), Report> {
     leaves_here(table)?.iter().try_for_each(|leaf| change_leaf(table, leaf, change))?;
     match change {
         SubpartChange::Create(subpart) | SubpartChange::Attach(subpart) => {
-            ranges::enter(table.table_id, subpart)
+            ranges::record_range(table.table_id, subpart)
         }
         SubpartChange::Detach { number } => ranges::detach(table.table_id, *number),
         SubpartChange::Drop { number } => ranges::remove(table.table_id, *number),
@@ -62,7 +62,7 @@ fn change_leaf(
     statements.iter().try_for_each(|sql| Spi::run(sql))?;
     rights.give_back()?;
     match change {
-        SubpartChange::Create(_) => enforce_from_now_on(table.rel, leaf.partition.0),
+        SubpartChange::Create(_) => enforce_without_validation(table.rel, leaf.partition.0),
         // A detached range lacks the foreign keys that were added meanwhile, which may be newer than
         // the transaction's snapshot.
         SubpartChange::Attach(_) => {

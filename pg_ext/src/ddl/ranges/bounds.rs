@@ -1,5 +1,4 @@
 //! Bounds as a user writes them, and what they are as values of the column.
-#![allow(unsafe_code)]
 
 use std::cmp::Ordering;
 
@@ -71,6 +70,7 @@ pub fn new_subpart(
 ///
 /// # Safety
 /// `bound` is an expression of the grammar.
+#[allow(unsafe_code)]
 pub unsafe fn evaluated(
     rel: pg_sys::Oid,
     name: &str,

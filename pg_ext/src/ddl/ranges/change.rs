@@ -10,8 +10,8 @@ use pgrx::prelude::*;
 use super::apply::apply;
 use super::bounds::new_subpart;
 use crate::catalog::{ranges, registry};
-use crate::ddl::common::in_use::tables_not_while_moving;
-use crate::schema_change::table_locks::keep_off;
+use crate::ddl::common::in_use::prepare_tables_for_ddl;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{lock_ddl, send};
 
 #[pg_extern(sql = false)]
@@ -60,7 +60,7 @@ pub fn remove(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     let (table, level) = begin(rel)?;
     let subpart = existing(rel, &level, number)?;
     if !subpart.is_detached {
-        keep_off(rel, TableLock::AccessExclusive)?;
+        lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
     }
     apply_everywhere(table, SubpartChange::Drop { number: subpart.number })
 }
@@ -72,7 +72,7 @@ pub fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     if subpart.is_detached {
         return Err(wrong_state(rel, number, "is detached already"));
     }
-    keep_off(rel, TableLock::AccessExclusive)?;
+    lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
     apply_everywhere(table, SubpartChange::Detach { number: subpart.number })
 }
 
@@ -116,7 +116,7 @@ pub fn begin(rel: pg_sys::Oid) -> Result<(TableId, SecondLevel), Report> {
     };
     check_owner(rel)?;
     let level = ranges::of(table)?.ok_or_else(|| has_no_ranges(rel))?;
-    tables_not_while_moving(&[rel])?;
+    prepare_tables_for_ddl(&[rel])?;
     Ok((table, level))
 }
 

@@ -2,9 +2,8 @@
 //!
 //! `shardman.subparts_due()` says what is due at a time. One node has a worker do it, each range in a
 //! transaction of its own.
-#![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::ddl::SubpartChange;
@@ -21,11 +20,11 @@ use pgrx::prelude::*;
 use super::change::{apply_everywhere, begin, create, remove};
 use crate::catalog::database::is_upgraded;
 use crate::node::worker::{self, LastError};
+use crate::timeouts::RETENTION_CHECK_INTERVAL;
 
 /// The retention worker's `backend_type` in `pg_stat_activity`.
 const TYPE: &str = "shardman retention worker";
-/// How often retention rules are checked for ranges that are due.
-const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The most ranges that a rule may create ahead of the current one.
 const MOST_AHEAD: i32 = 1000;
 /// The shortest step of a rule, in microseconds.
@@ -139,6 +138,7 @@ struct Due {
     bounds: Vec<Option<String>>,
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]

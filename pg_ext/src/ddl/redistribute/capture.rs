@@ -14,7 +14,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::in_use::changes_in;
-use crate::jobs::Tasking;
+use crate::jobs::RunningTask;
 
 /// Limits the wait to create a trigger, since later writers queue behind it.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
@@ -48,7 +48,7 @@ struct Unwatched {
 }
 
 /// Starts to capture the changes of this node's partitions. Earlier writers have ended when it returns.
-pub fn watch_here(tasking: &Tasking) -> Result<String, Report> {
+pub fn watch_here(tasking: &RunningTask) -> Result<String, Report> {
     let schema = schema_of_job(tasking.job.id);
     let alone = |work: &dyn Fn() -> Result<(), Report>| {
         in_transaction(|| {

@@ -1,7 +1,6 @@
 //! The trigger that records which rows of a partition change.
 //!
 //! Each change costs only one more row: no statement is planned, and no node is asked.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -15,6 +14,7 @@ use pgrx::prelude::*;
 use crate::catalog::ActingAs;
 use crate::catalog::own_work::OwnWork;
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_note_changed_row_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -25,6 +25,7 @@ pub extern "C-unwind" fn pg_finfo_note_changed_row_wrapper() -> &'static pg_sys:
 /// The trigger function, fired AFTER each changed row and BEFORE TRUNCATE. Its arguments are the OIDs of the partition
 /// and of its table of changes, then the latter's columns by their numbers in the sharded table: trigger functions see
 /// the sharded table and its rows in place of the partition's (`tables::triggers`).
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn note_changed_row_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
@@ -34,6 +35,7 @@ pub unsafe extern "C-unwind" fn note_changed_row_wrapper(call: pg_sys::FunctionC
 }
 
 /// SAFETY: a call by the function manager.
+#[allow(unsafe_code)]
 unsafe fn record_change(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
     // SAFETY: `call` is valid. The context of a trigger's call is its TriggerData, with `tgnargs` arguments.
     let (data, arguments) = unsafe {
@@ -101,6 +103,7 @@ fn record_all_rows(
 
 /// Runs an INSERT with the latest snapshot, since TRUNCATE also removes rows that the transaction's does not see. No
 /// row can come later, because the partition is locked.
+#[allow(unsafe_code)]
 fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
     let failed = || {
         let message = "could not write down which rows are truncated";
@@ -136,6 +139,7 @@ fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
 type Values = Vec<(Datum, bool)>;
 
 /// SAFETY: an open relation, a row of it, and numbers of its columns.
+#[allow(unsafe_code)]
 unsafe fn values_of(table: pg_sys::Relation, row: HeapTuple, columns: &[u32]) -> Values {
     // SAFETY: `table` is open, `row` is one of its rows, and both arrays have room for all columns.
     unsafe {
@@ -154,6 +158,7 @@ unsafe fn values_of(table: pg_sys::Relation, row: HeapTuple, columns: &[u32]) ->
 /// Whether values are equal byte for byte. Equal ones that are stored differently are recorded twice, harmlessly.
 ///
 /// SAFETY: an open relation, and values of these columns of it.
+#[allow(unsafe_code)]
 unsafe fn are_same(table: pg_sys::Relation, columns: &[u32], old: &Values, new: &Values) -> bool {
     // SAFETY: `table` is open, and a value by reference has as many bytes as its type or its header says.
     unsafe {
@@ -178,6 +183,7 @@ unsafe fn are_same(table: pg_sys::Relation, columns: &[u32], old: &Values, new: 
 }
 
 /// SAFETY: a table with columns of these values' types.
+#[allow(unsafe_code)]
 unsafe fn write(changes: pg_sys::Oid, values: &Values) {
     // SAFETY: `changes` has a column of the right type for each value, and the slot has room for all of them.
     unsafe {

@@ -1,5 +1,4 @@
 //! The types of columns that tell rows apart.
-#![allow(unsafe_code)]
 
 use pg::Report;
 use pgrx::prelude::*;
@@ -9,12 +8,14 @@ use crate::tables::unique;
 
 /// Whether a column is an array. Lists of rows are an array of each column, and an array of arrays is not taken apart
 /// as it was put together.
+#[allow(unsafe_code)]
 pub fn is_array(rel: pg_sys::Oid, column: &str) -> bool {
     // SAFETY: the lookup takes no pointer, and runs in a transaction.
     unsafe { pg_sys::get_base_element_type(column_type(rel, column)) != pg_sys::InvalidOid }
 }
 
 /// Whether a column is composite. Lists of rows cannot have one: `unnest()` in FROM spreads it over several columns.
+#[allow(unsafe_code)]
 pub fn is_composite(rel: pg_sys::Oid, column: &str) -> bool {
     // SAFETY: a syscache lookup, which follows domains.
     unsafe { pg_sys::type_is_rowtype(column_type(rel, column)) }

@@ -1,5 +1,4 @@
 //! Whether a job can rebuild tables while they are written.
-#![allow(unsafe_code)]
 
 use cluster::metadata::LogVersion;
 use pg::relation::qualified_name;
@@ -91,6 +90,7 @@ pub fn is_for_a_job(rel: pg_sys::Oid) -> Result<bool, Report> {
 
 /// Whether the client's own statement calls the function that runs. Within another function the change has to
 /// be rolled back if that one fails later.
+#[allow(unsafe_code)]
 fn is_called_by_client() -> bool {
     // SAFETY: each pointer is null or valid. An expression is evaluated in memory below that of its statement.
     unsafe {
@@ -126,6 +126,7 @@ fn has_done_more() -> Result<bool, Report> {
     Ok(found == Some(true))
 }
 
+#[allow(unsafe_code)]
 fn forces_row_security(rel: pg_sys::Oid) -> bool {
     // SAFETY: the relation's cache entry is null, or valid until it is closed below.
     unsafe {

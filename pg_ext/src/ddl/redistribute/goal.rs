@@ -15,7 +15,7 @@ use pgrx::spi::quote_literal;
 use crate::catalog::{ShardedTable, queries, registry, replica_levels};
 use crate::ddl::common::distributed_schemas;
 use crate::ddl::common::in_use::changes_in;
-use crate::ddl::common::placement::{check_place, pins};
+use crate::ddl::common::placement::{check_pins, pins};
 use crate::node::identity::my_identity;
 use crate::partitions::lookup::role_name;
 
@@ -84,7 +84,7 @@ pub fn layout(wanted: &Redistribution) -> Result<Option<Layout>, Report> {
                 "Choose one of shardman.nodes.",
             ));
         }
-        check_place(table.group_id, partition, node)?;
+        check_pins(table.group_id, partition, node)?;
     }
     changed.map(Some).ok_or_else(|| refused(table.rel, &why, "Look at shardman.part_bounds."))
 }

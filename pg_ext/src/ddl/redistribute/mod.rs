@@ -199,7 +199,7 @@ fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     for it in &made {
         it.open.iter().chain([&it.copy]).chain(&it.indexes).try_for_each(|sql| run(sql))?;
     }
-    tables.take_views_along()?;
+    tables.redirect_views()?;
     tables.replace_tables(&made, &[])?;
     let levels = replica_levels::levels()?;
     if tables.groups()?.iter().any(|group| levels.get(group).is_some_and(|level| *level > 0)) {

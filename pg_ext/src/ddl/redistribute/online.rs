@@ -3,7 +3,6 @@
 //! First the new tables are created, and triggers record which rows change from then on (`capture`). Then all rows are
 //! copied under one snapshot of the cluster. Rows that have changed since are copied again, each round under one such
 //! snapshot, until few are left. The cutover copies the rest under a lock, and replaces the present tables.
-#![allow(unsafe_code)]
 
 use std::time::Instant;
 
@@ -27,7 +26,7 @@ use crate::catalog::distribution_key::is_whole;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{ActingAs, ShardedTable, queries, registry, replica_levels};
-use crate::ddl::common::in_use::{Ours, changes_in};
+use crate::ddl::common::in_use::{OwnJob, changes_in};
 use crate::jobs;
 use crate::node::identity::my_identity;
 use crate::schema_change::{self, lock_ddl};
@@ -51,14 +50,14 @@ impl<'a> Online<'a> {
 
     /// Makes the new tables, empty, and those for changes. Returns the `shape` of the present ones.
     pub fn make(&self) -> Result<String, Report> {
-        let _ours = Ours::begin(self.job);
+        let _ours = OwnJob::begin(self.job);
         self.take_back()?;
         let tables = self.tables()?;
         let _acting = ActingAs::client(tables.owner);
         let is_ordinary = matches!(self.wanted.table, Present::Ordinary(..));
         if is_ordinary {
             // The DDL lock does not keep others from altering it.
-            jobs::give_up_locks_soon()?;
+            jobs::set_short_lock_timeout()?;
             tables.lock_writers_out()?;
         }
         // The table may have been altered since the job was submitted.
@@ -131,14 +130,14 @@ impl<'a> Online<'a> {
     /// The cutover: replaces the present tables, which had `shape` when the capture of their changes began. `keys` will
     /// be validated afterwards. Returns since when other sessions have been locked out.
     pub fn switch(&self, shape: &str, keys: &[ForeignKey]) -> Result<Instant, Report> {
-        let _ours = Ours::begin(self.job);
+        let _ours = OwnJob::begin(self.job);
         lock_ddl()?;
         schema_change::note_other_work();
         let tables = self.tables()?;
         let _acting = ActingAs::client(tables.owner);
-        jobs::give_up_locks_soon()?;
+        jobs::set_short_lock_timeout()?;
         tables.lock_new()?;
-        tables.take_views_along()?;
+        tables.redirect_views()?;
         tables.lock_all_out()?;
         let since = Instant::now();
         self.check_shape(shape)?;
@@ -211,11 +210,11 @@ impl<'a> Online<'a> {
 
     /// Drops the tables, triggers and schema that the job has created.
     pub fn take_back(&self) -> Result<(), Report> {
-        let _ours = Ours::begin(self.job);
+        let _ours = OwnJob::begin(self.job);
         if self.is_over()? {
             return Ok(());
         }
-        jobs::give_up_locks_soon()?;
+        jobs::set_short_lock_timeout()?;
         // The triggers are dropped, too. What has prevented the rebuild must not prevent its cleanup.
         if let Some(tables) = Rebuild::unchecked(self.wanted, self.schema.clone())? {
             let _acting = ActingAs::client(tables.owner);
@@ -349,6 +348,7 @@ fn copy_changed(changes: &Changes<'_>) -> Result<usize, Report> {
 }
 
 /// Runs `work` in a transaction whose snapshot shows all nodes at one instant.
+#[allow(unsafe_code)]
 fn with_cluster_snapshot<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     transaction::catching_errors(|| {
         // SAFETY: this worker is in no transaction, and `catching_errors` aborts the new one after an error.

@@ -4,7 +4,7 @@ use cluster::TableId;
 use cluster::ddl::TableLock;
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Redistribution};
-use cluster::redistribution::{Remaking, remake, take_views_along, without_a_look};
+use cluster::redistribution::{RebuildPlan, plan_rebuild, redirect_views, without_validation};
 use cluster::sharding::TableDefinition;
 use pg::relation::{check_owner, qualified_name};
 use pg::{Report, rows};
@@ -27,8 +27,8 @@ use crate::ddl::sequences::options::share_used_sequences;
 use crate::ddl::tablespace::is_on_every_node;
 use crate::partitions::created_leaf;
 use crate::partitions::lookup::role_name;
-use crate::schema_change::switched::{note_switch, run_everywhere};
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::cutover_record::{record_cutover, run_everywhere};
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::tables::unique;
 
 /// Tables of one owner that are rebuilt together.
@@ -91,7 +91,7 @@ impl<'a> Rebuild<'a> {
     /// Locks the present tables against all use. The caller acts as their owner.
     pub fn lock_all_out(&self) -> Result<(), Report> {
         let mut rels = self.rels.iter().copied();
-        rels.try_for_each(|rel| keep_off(rel, TableLock::AccessExclusive))?;
+        rels.try_for_each(|rel| lock_on_all_nodes(rel, TableLock::AccessExclusive))?;
         // Partitions, too: a transaction may be over on one node and not yet on another.
         lock(&self.names, "ACCESS EXCLUSIVE")
     }
@@ -110,7 +110,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// The statements that rebuild each table, from its current definition.
-    pub fn describe(&self) -> Result<Vec<Remaking>, Report> {
+    pub fn describe(&self) -> Result<Vec<RebuildPlan>, Report> {
         let mut wanted = options(self.wanted, &self.schema);
         let describe = |rel: &pg_sys::Oid| {
             let mut definition = definition(*rel)?;
@@ -128,7 +128,7 @@ impl<'a> Rebuild<'a> {
                 definition.indexes.push(format!("CREATE UNIQUE INDEX {name} ON {table} {rest}"));
             }
             let wanted = wanted(*rel, &definition)?;
-            let mut made = remake(&definition, wanted, &self.schema, |sequence| {
+            let mut made = plan_rebuild(&definition, wanted, &self.schema, |sequence| {
                 if definition.placement.is_empty() {
                     return Ok(sequence.first);
                 }
@@ -185,7 +185,7 @@ impl<'a> Rebuild<'a> {
     }
 
     /// Creates the schema and the new tables, without rows and indexes. The caller acts as their owner.
-    pub fn create(&self) -> Result<Vec<Remaking>, Report> {
+    pub fn create(&self) -> Result<Vec<RebuildPlan>, Report> {
         self.create_schema()?;
         self.rels.iter().try_for_each(|rel| share_used_sequences(*rel))?;
         let made = self.describe()?;
@@ -218,19 +218,19 @@ impl<'a> Rebuild<'a> {
 
     /// Has the views of the present tables read the new ones, on each node. Others must not be locked out of the
     /// tables yet: a session that reads a view locks it first.
-    pub fn take_views_along(&self) -> Result<(), Report> {
+    pub fn redirect_views(&self) -> Result<(), Report> {
         self.rels.iter().try_for_each(|rel| {
             let present = definition(*rel)?;
             as_printed(|| {
-                run_everywhere(&take_views_along(&present.schema, &present.name, &self.schema))
+                run_everywhere(&redirect_views(&present.schema, &present.name, &self.schema))
             })
         })
     }
 
     /// Replaces the present tables with the filled new ones, and drops `others` with the former. The caller acts as the
     /// owner. If there are `others`, foreign keys are left to be validated.
-    pub fn replace_tables(&self, made: &[Remaking], others: &[String]) -> Result<(), Report> {
-        let each = |statements: fn(&Remaking) -> &Vec<String>| {
+    pub fn replace_tables(&self, made: &[RebuildPlan], others: &[String]) -> Result<(), Report> {
+        let each = |statements: fn(&RebuildPlan) -> &Vec<String>| {
             let all = made.iter().flat_map(statements);
             all.into_iter().try_for_each(|sql| run(sql))
         };
@@ -251,14 +251,14 @@ impl<'a> Rebuild<'a> {
         }
         each(|it| &it.sequences)?;
         if matches!(self.wanted.goal, Goal::Ordinary(_) | Goal::Replicated) {
-            self.names.iter().try_for_each(|name| note_switch(name))?;
+            self.names.iter().try_for_each(|name| record_cutover(name))?;
         }
         drop_schema(&self.schema, &self.groups()?)?;
         let keys = made.iter().flat_map(|it| &it.foreign_keys);
         let keys = keys.chain(referencing.iter().flat_map(|key| &key.add));
         keys.into_iter().try_for_each(|sql| match others.is_empty() {
             true => run(sql),
-            false => run(&without_a_look(sql)),
+            false => run(&without_validation(sql)),
         })?;
         for name in &self.names {
             created_leaf::without_default_rights(name)?.iter().try_for_each(|sql| run(sql))?;

@@ -1,5 +1,4 @@
 //! How fast a job copies rows, and how far it is in `pg_stat_progress_copy`.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 
@@ -7,11 +6,11 @@ use pg::copy_progress::CopyProgress;
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
-use crate::transfer::Pace;
+use crate::transfer::Throttle;
 
 thread_local! {
     /// The throttle and progress report of the running copy, and the bytes copied so far.
-    static COPY: RefCell<Option<(Pace, CopyProgress, i64)>> = const { RefCell::new(None) };
+    static COPY: RefCell<Option<(Throttle, CopyProgress, i64)>> = const { RefCell::new(None) };
 }
 
 /// Throttles and reports the copy of a table's rows for as long as it is alive.
@@ -19,6 +18,7 @@ pub struct Pacing(());
 
 impl Pacing {
     /// Begins to throttle the copy of `rel`.
+    #[allow(unsafe_code)]
     pub fn begin(rel: pg_sys::Oid) -> Pacing {
         // SAFETY: `table` stays open and locked while its size is read.
         let blocks = unsafe {
@@ -30,7 +30,7 @@ impl Pacing {
                 0
             }
         };
-        COPY.set(Some((Pace::begin(), CopyProgress::begin(rel, blocks.into()), 0)));
+        COPY.set(Some((Throttle::begin(), CopyProgress::begin(rel, blocks.into()), 0)));
         Pacing(())
     }
 }

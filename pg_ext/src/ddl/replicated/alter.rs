@@ -1,5 +1,4 @@
 //! What `ALTER TABLE` may do to a replicated table.
-#![allow(unsafe_code)]
 
 use std::ptr::null_mut;
 
@@ -12,7 +11,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, ReplicatedTable, definition_of_replicated, registry};
 use crate::ddl::alter_table::add_serial::is_serial;
-use crate::ddl::alter_table::one_value::Values;
+use crate::ddl::alter_table::computed_values::Values;
 use crate::ddl::foreign_keys::checks::{check_referenced, refused_for_replicated};
 use crate::ddl::tablespace::is_on_every_node;
 use crate::tables::replicated::registration::TRIGGER_PREFIX;
@@ -24,6 +23,7 @@ use crate::tables::row_log;
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about a replicated table.
+#[allow(unsafe_code)]
 pub unsafe fn check_alter(
     statement: *mut pg_sys::AlterTableStmt,
     values: &Values,
@@ -128,6 +128,7 @@ fn before_attaching(partition: pg_sys::Oid) -> Result<(), Report> {
 
 /// Whether an expression is more than a constant: `random()` gives each node
 /// another value.
+#[allow(unsafe_code)]
 unsafe fn is_computed(expression: *mut pg_sys::Node) -> bool {
     // SAFETY: null or a valid node of the grammar's.
     unsafe {
@@ -145,6 +146,7 @@ unsafe fn is_computed(expression: *mut pg_sys::Node) -> bool {
 /// Whether a new column has no default, and its type has one that is not immutable.
 ///
 /// SAFETY: `column` is valid, as the grammar makes it.
+#[allow(unsafe_code)]
 unsafe fn takes_computed_default_of_type(column: *mut pg_sys::ColumnDef) -> bool {
     // SAFETY: `column` is a valid ColumnDef with a type name, and only a type that exists is looked up further.
     unsafe {

@@ -1,5 +1,4 @@
 //! Turning a local table into a replicated one, and back.
-#![allow(unsafe_code)]
 
 use cluster::TokenId;
 use cluster::ddl::NodeCommand;
@@ -23,7 +22,7 @@ use crate::ddl::redistribute::try_online;
 use crate::ddl::sequences::options::share_used_sequences;
 use crate::ddl::sequences::unregister_owned_sequences;
 use crate::node::identity;
-use crate::schema_change::{self, lock_ddl, send, switched};
+use crate::schema_change::{self, cutover_record, lock_ddl, send};
 use crate::tables::replicated::partitions::{ancestors, is_partitioned, with_partitions};
 use crate::tables::replicated::ship::{Outgoing, all_rows};
 use crate::tables::replicated::{Key, lock_table, overlap, own_triggers, register};
@@ -76,6 +75,7 @@ fn refuse_partition(rel: pg_sys::Oid) -> Result<(), Report> {
     .hint("Name that table instead."))
 }
 
+#[allow(unsafe_code)]
 fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> {
     check_owner(rel)?;
     // SAFETY: the relation is open and locked while it is used; what is opened is closed below or by the transaction's
@@ -102,7 +102,7 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
         share_used_sequences(rel)?;
         make_elsewhere(table)?;
         if (*relation).rd_createSubid == 0 {
-            switched::note_switch(&qualified_name(rel))?;
+            cutover_record::record_cutover(&qualified_name(rel))?;
         }
         if !is_partitioned(rel) {
             let mut outgoing = Outgoing::to_others(table.table_id)?;
@@ -133,6 +133,7 @@ fn share_sequences(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// SAFETY: an open relation.
+#[allow(unsafe_code)]
 unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
     // SAFETY: `relation` is open, so its cache entry and `rd_rel` are valid.
     let (form, rel) = unsafe { (&*(*relation).rd_rel, (*relation).rd_id) };

@@ -1,5 +1,4 @@
 //! Making a table a replicated one.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -12,7 +11,7 @@ use pgrx::prelude::*;
 
 use super::alter::check_result;
 use crate::catalog::{ReplicatedTable, definition_of_replicated, next_table_id};
-use crate::ddl::common::options::without_ours;
+use crate::ddl::common::options::without_shardman_options;
 use crate::ddl::common::partition_key;
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::common::table_kind::REPLICATED;
@@ -22,7 +21,7 @@ use crate::ddl::sequences::register_owned_sequences;
 use crate::ddl::tablespace::common_tablespace_of;
 use crate::node::identity;
 use crate::node::serving::needs_upgrade;
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::tables::replicated::partitions::{has_default, parent_in};
 use crate::tables::replicated::{before_change, register};
@@ -39,6 +38,7 @@ pub struct CreatedReplicated {
 ///
 /// # Safety
 /// `pstmt` is valid and `statement` its CreateStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before_create(
     pstmt: *mut pg_sys::PlannedStmt,
     statement: *mut pg_sys::CreateStmt,
@@ -64,7 +64,7 @@ pub unsafe fn before_create(
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
-        (*create).options = without_ours((*create).options);
+        (*create).options = without_shardman_options((*create).options);
         if existing == pg_sys::InvalidOid {
             lock_ddl()?;
             // Another transaction may have taken the name meanwhile.
@@ -79,7 +79,7 @@ pub unsafe fn before_create(
             if has_default(parent)? {
                 all_nodes_present("create a partition beside a default one")?;
             }
-            keep_off(parent, TableLock::AccessExclusive)?;
+            lock_on_all_nodes(parent, TableLock::AccessExclusive)?;
             before_change(parent)?;
         }
         if log.is_some() {
@@ -96,6 +96,7 @@ pub unsafe fn before_create(
 
 impl CreatedReplicated {
     /// Registers the table and creates it on all other nodes. The caller holds the DDL lock.
+    #[allow(unsafe_code)]
     pub fn finish(&self) -> Result<(), Report> {
         // SAFETY: makes the table visible; a syscache lookup by name.
         let rel = unsafe {

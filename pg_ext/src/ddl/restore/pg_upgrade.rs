@@ -4,7 +4,6 @@
 //! and then moves their files in. This module restores what is special about sharded tables: keys and indexes of
 //! parents with remote partitions, row triggers that those partitions lack, the parents' foreign keys, which exist only
 //! to be shown, and the planner support functions of `nextval` and the advisory locks.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -52,6 +51,7 @@ pub enum Restored {
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
     use pg_sys::NodeTag;
     // SAFETY: `pstmt` holds the statement that is about to run; each arm casts to the struct that the tag names.

@@ -1,6 +1,5 @@
 //! The role that nodes log in with: its password is the cluster's credential, which
 //! pg_dumpall's statements would replace by that of another cluster.
-#![allow(unsafe_code)]
 
 use pg::Report;
 use pg::strings::text_of;
@@ -14,6 +13,7 @@ use crate::node::session_kind::NODE_ROLE;
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn is_left_alone(statement: *mut pg_sys::Node) -> Result<bool, Report> {
     // SAFETY: `statement` is a valid utility statement; the cast follows the tag. Of a role that is named by a word of
     // SQL (CURRENT_USER) there is no name.

@@ -1,5 +1,4 @@
 //! Passwords of roles in statements that go to other nodes.
-#![allow(unsafe_code)]
 
 use cluster::ddl::replace_password;
 use pg::Report;
@@ -19,6 +18,7 @@ pub struct Password {
 ///
 /// # Safety
 /// `statement` is the valid utility statement of `pstmt`.
+#[allow(unsafe_code)]
 pub unsafe fn password_of(
     statement: *mut pg_sys::Node,
     pstmt: *mut pg_sys::PlannedStmt,

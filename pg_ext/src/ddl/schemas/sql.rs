@@ -1,5 +1,4 @@
 //! The SQL-callable functions of distributed schemas, and their setting.
-#![allow(unsafe_code)]
 
 use cluster::PartitionNumber;
 use pg::strings::text_of;
@@ -70,6 +69,7 @@ fn distribute(schema: pg_sys::Oid, node: Option<i32>) -> Result<(), Report> {
 }
 
 /// A schema's name; an error unless the current user owns it.
+#[allow(unsafe_code)]
 fn owned_schema(schema: pg_sys::Oid) -> Result<String, Report> {
     let owner = queries::look_up::<pg_sys::Oid>(
         "SELECT nspowner FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1",

@@ -17,11 +17,11 @@ use crate::ddl::common::conversion::check_session;
 use crate::ddl::common::create_partitions::attach;
 use crate::ddl::common::dependents::{check_on_other_nodes, refuse_on_other_nodes};
 use crate::ddl::common::distributed_schemas::{find_home, forget, not_distributed};
-use crate::ddl::common::in_use::tables_not_while_moving;
+use crate::ddl::common::in_use::prepare_tables_for_ddl;
 use crate::ddl::distribute::conversion::{put_aside, replace_old};
 use crate::ddl::sequences::forget_dropped_sequences;
-use crate::schema_change::switched::note_switch;
-use crate::schema_change::table_locks::keep_off;
+use crate::schema_change::cutover_record::record_cutover;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
 
 /// A table that is to be an ordinary one.
@@ -62,8 +62,8 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
     }
     if !rels.is_empty() {
         schema_change::note_other_work();
-        tables_not_while_moving(&rels)?;
-        rels.iter().try_for_each(|rel| keep_off(*rel, TableLock::AccessExclusive))?;
+        prepare_tables_for_ddl(&rels)?;
+        rels.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
         let refused = format!("cannot make the tables of schema \"{name}\" those of one node");
         let views = views_over(&rels, refused)?;
         refuse_on_other_nodes(&rels)?;
@@ -86,7 +86,7 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
         })?;
         as_printed(|| tables.iter().try_for_each(Table::attach))?;
         tables.iter().try_for_each(Table::add_foreign_keys)?;
-        tables.iter().try_for_each(|table| note_switch(&table.definition.qualified_name()))?;
+        tables.iter().try_for_each(|table| record_cutover(&table.definition.qualified_name()))?;
     }
     forget(name)
 }

@@ -1,6 +1,5 @@
 //! Managed sequences in DDL: columns that draw from them, and statements about
 //! sequences themselves.
-#![allow(unsafe_code)]
 
 pub mod options;
 
@@ -124,6 +123,7 @@ pub fn align(table: TableId, sequences: &[SequenceDefinition]) -> Result<(), Rep
     Ok(())
 }
 
+#[allow(unsafe_code)]
 fn column_of(sequence: pg_sys::Oid) -> Option<String> {
     let (table, column) = owner_of(sequence)?;
     // SAFETY: the lookup takes any OID and column number, and returns a C string or null.
@@ -131,6 +131,7 @@ fn column_of(sequence: pg_sys::Oid) -> Option<String> {
 }
 
 /// The table and the number of the column that a sequence belongs to.
+#[allow(unsafe_code)]
 pub fn owner_of(sequence: pg_sys::Oid) -> Option<(pg_sys::Oid, i32)> {
     let (mut table, mut column) = (pg_sys::InvalidOid, 0);
     // SAFETY: the lookup takes any OID, and the output variables outlive it.
@@ -202,6 +203,7 @@ pub fn lock(sequence: SequenceId) -> Result<(), Report> {
 ///
 /// # Safety
 /// `statement` is a valid CreateSeqStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before_create(
     statement: *mut pg_sys::CreateSeqStmt,
     is_part: bool,
@@ -238,6 +240,7 @@ pub unsafe fn before_create(
 }
 
 /// Whether options say OWNED BY a column of a sharded table.
+#[allow(unsafe_code)]
 unsafe fn gives_to_sharded(options: *mut pg_sys::List) -> Result<bool, Report> {
     // SAFETY: a list of DefElem; the argument of owned_by is a list of names.
     unsafe {
@@ -264,6 +267,7 @@ unsafe fn gives_to_sharded(options: *mut pg_sys::List) -> Result<bool, Report> {
 ///
 /// # Safety
 /// `statement` is a valid AlterSeqStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before_alter(
     statement: *mut pg_sys::AlterSeqStmt,
     is_part: bool,
@@ -305,6 +309,7 @@ pub unsafe fn before_alter(
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn check_in_broadcast(statement: *mut pg_sys::Node) -> Result<(), Report> {
     // SAFETY: the cast follows the tag.
     let changes_values = unsafe {
@@ -347,6 +352,7 @@ fn changing(change: SequenceChange) -> Step {
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn names_managed_sequence(statement: *mut pg_sys::Node) -> Result<bool, Report> {
     let known = registry()?;
     if known.has_no_sequences() {
@@ -359,6 +365,7 @@ pub unsafe fn names_managed_sequence(statement: *mut pg_sys::Node) -> Result<boo
 
 impl SequenceChange {
     /// Applies the change on all nodes. The DDL lock is held.
+    #[allow(unsafe_code)]
     pub fn finish(&self) -> Result<(), Report> {
         transaction::next_command();
         match self {

@@ -1,6 +1,5 @@
 //! `ALTER SEQUENCE … SET (global)` and `SET (block_size = n)`: PostgreSQL's grammar has room for
 //! them, and sequences have no storage parameters of its own.
-#![allow(unsafe_code)]
 
 use pg::lists::cells;
 use pg::relation::{self, is_temporary_relation, qualified_name, relation_of};
@@ -26,6 +25,7 @@ struct Wanted {
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Report> {
     // SAFETY: `statement` is a valid AlterTableStmt; ownership is a catalogue lookup, and the lock that of ALTER
     // SEQUENCE.
@@ -78,6 +78,7 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
 /// Reads the options. `None` if the statement says anything else, too: PostgreSQL refuses it.
 ///
 /// SAFETY: `statement` is a valid AlterTableStmt.
+#[allow(unsafe_code)]
 unsafe fn read_options(statement: *mut pg_sys::AlterTableStmt) -> Result<Option<Wanted>, Report> {
     let mut wanted = Wanted::default();
     // SAFETY: `statement` is a valid AlterTableStmt; SET has a list of DefElem, whose values raise what is wrong with

@@ -1,5 +1,4 @@
 //! Adds hints to PostgreSQL's errors about the statements and names of other systems.
-#![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
 
@@ -11,6 +10,7 @@ use pgrx::prelude::*;
 ///
 /// # Safety
 /// Called by errfinish with a report open.
+#[allow(unsafe_code)]
 pub unsafe fn add_hint() {
     const SYNTAX: c_int = PgSqlErrorCode::ERRCODE_SYNTAX_ERROR as c_int;
     const NO_FUNCTION: c_int = PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION as c_int;

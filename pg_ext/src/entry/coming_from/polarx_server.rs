@@ -1,5 +1,4 @@
 //! polarx: `CREATE SERVER … FOREIGN DATA WRAPPER polarx`, which adds a member.
-#![allow(unsafe_code)]
 
 use cluster::coming_from::polarx_server::{Entry, Place, Problem, read};
 use pg::Report;
@@ -17,6 +16,7 @@ use crate::node::identity::my_identity_if_any;
 ///
 /// # Safety
 /// `statement` is valid.
+#[allow(unsafe_code)]
 pub unsafe fn before(statement: *mut pg_sys::CreateForeignServerStmt) -> Result<Step, Report> {
     // SAFETY: `statement` is valid, and its options are DefElems with values.
     let (kind, options) = unsafe {

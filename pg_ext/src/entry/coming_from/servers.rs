@@ -1,5 +1,4 @@
 //! `shardman.execute(text)`: the statements of a cluster of servers.
-#![allow(unsafe_code)]
 
 use cluster::coming_from::servers::{Problem, Statement, read};
 use cluster::conninfo::quoted;
@@ -107,6 +106,7 @@ fn without_extension(report: Report, address: &Address) -> Report {
 }
 
 /// Brings this server into another one's cluster, which begins with the two if there is none.
+#[allow(unsafe_code)]
 fn join(server: &str) -> Result<Vec<Member>, Report> {
     let address = Address::parse(server)?;
     let mut there = AutonomousConnection::open(&address)?;

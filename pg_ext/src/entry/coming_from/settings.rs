@@ -1,6 +1,5 @@
 //! Settings of pg_paxos and pg_zlog. Rows are logged here, not statements, so most have nothing to
 //! decide; what would be a surprise is refused.
-#![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_void};
 
@@ -40,6 +39,7 @@ pub fn define() {
     );
 }
 
+#[allow(unsafe_code)]
 fn define_enabled(name: &'static CStr, setting: &'static GucSetting<bool>) {
     unsafe extern "C-unwind" fn check(
         value: *mut bool,

@@ -1,5 +1,4 @@
 //! Rewrites errors while they are raised, so that they have the user's names and the real cause.
-#![allow(unsafe_code)]
 
 mod names;
 
@@ -15,6 +14,7 @@ pub fn install() {
 }
 
 /// Rewrites the open report. A frame without destructors.
+#[allow(unsafe_code)]
 unsafe fn on_error() {
     // SAFETY: called by errfinish with a report open.
     unsafe {

@@ -47,7 +47,7 @@ pub unsafe fn rewrite_constraint_names() {
             report = raw::CopyErrorData();
             unique::rewrite_constraint_names(&*report);
             if (*report).constraint_name.is_null() {
-                references::name_the_violated();
+                references::add_violation_fields();
             }
             raw::FreeErrorData(report);
             report = raw::CopyErrorData();

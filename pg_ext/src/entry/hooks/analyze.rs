@@ -87,7 +87,7 @@ unsafe fn check_leaf_access(pstate: *mut pg_sys::ParseState, query: *mut pg_sys:
                 if is_for_own_partitions((*pstate).p_sourcetext) {
                     node_statement::trust(query);
                 }
-                range_ctids::tell_rows_apart(query)?;
+                range_ctids::disambiguate_ctids(query)?;
                 exact_results::send_as_text(query);
                 Ok(partial_state::unwrap_calls(query)?)
             } else if OwnWork::is_going_on() {
@@ -146,7 +146,7 @@ unsafe fn refuse_writes(query: *mut pg_sys::Query) -> Result<(), Report> {
                 pg_sys::list_nth((*query).rtable, target - 1).cast();
             let table = table_behind(&*entry);
             if is_off_limits(table) && !is_referential_action() && !settings::restoring() {
-                return Err(ddl::leaf_by_hand(table));
+                return Err(ddl::direct_change_error(table));
             }
         }
         lists::cells::<pg_sys::CommonTableExpr>((*query).cteList)

@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL keeps most plans after them, because a plan holds OIDs. A plan for other nodes holds text, and those
 //! nodes keep it prepared under that text. After such a statement the text has to be printed and parsed again.
-#![allow(unsafe_code)]
 
 use pgrx::pg_sys::{self, NodeTag, ObjectType};
 
@@ -10,6 +9,7 @@ use pgrx::pg_sys::{self, NodeTag, ObjectType};
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn outdates_plans(statement: *const pg_sys::Node) -> bool {
     // SAFETY: each arm casts to the struct that the statement's tag names.
     let kind = unsafe {
@@ -40,6 +40,7 @@ pub unsafe fn outdates_plans(statement: *const pg_sys::Node) -> bool {
 }
 
 /// Makes this backend rebuild all plans and remote statements, and the others once the transaction commits.
+#[allow(unsafe_code)]
 pub fn invalidate_plans() {
     // SAFETY: a guarded call within the transaction of a utility statement.
     unsafe { pg_sys::CacheInvalidateRelcacheAll() };

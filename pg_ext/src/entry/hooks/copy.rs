@@ -4,7 +4,6 @@
 //! same of other statements). PostgreSQL has no hook between COPY's check and its work; so the work is begun here, with
 //! the same three calls that PostgreSQL makes after its check. Everything that runs meanwhile runs as the effective
 //! user.
-#![allow(unsafe_code)]
 
 use std::ffi::{c_char, c_int};
 
@@ -16,6 +15,7 @@ use pgrx::prelude::*;
 /// # Safety
 /// `statement` is a valid COPY of a table FROM STDIN without WHERE, sent by
 /// another node at top level; `completion` is null or valid.
+#[allow(unsafe_code)]
 pub unsafe fn receive(
     statement: *mut pg_sys::CopyStmt,
     query_string: *const c_char,

@@ -1,6 +1,5 @@
 //! ExecutorFinish_hook: after a statement's triggers have fired, flushes the changes of unique keys that they have
 //! recorded, and checks those of foreign keys.
-#![allow(unsafe_code)]
 
 use pg::compat::raw;
 use pgrx::prelude::*;
@@ -11,6 +10,7 @@ use crate::tables::{references, unique};
 
 static mut PREVIOUS: pg_sys::ExecutorFinish_hook_type = None;
 
+#[allow(unsafe_code)]
 pub fn install() {
     // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
@@ -19,6 +19,7 @@ pub fn install() {
     }
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
@@ -42,11 +43,11 @@ unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
         }
         triggers::end_statement();
         unique::end_statement((*(*statement).estate).es_query_cxt);
-        if unique::are_noted() {
-            pg::callback(|| Ok(unique::write_down()?));
+        if unique::has_pending_changes() {
+            pg::callback(|| Ok(unique::flush_statement()?));
         }
-        if references::are_noted() {
-            pg::callback(|| Ok(references::settle()?));
+        if references::has_pending_changes() {
+            pg::callback(|| Ok(references::enforce_pending()?));
         }
     }
 }

@@ -1,6 +1,5 @@
 //! ExecutorStart_hook: gives a statement the right snapshot. The statement waits for transactions in doubt, reads each
 //! node at one instant, and takes the writer lock of a replicated table that it writes.
-#![allow(unsafe_code)]
 
 use std::ffi::c_int;
 
@@ -8,7 +7,7 @@ use fdw::session;
 use pg::compat::raw;
 use pgrx::prelude::*;
 
-use super::{action_depth, fired_elsewhere, leaving_delete, partition_check};
+use super::{action_depth, leaving_delete, partition_check, sender_triggers};
 use crate::node::serving;
 use crate::rpc::{effective_user, forwarded_time};
 use crate::schema_change;
@@ -21,6 +20,7 @@ use crate::txn::{advisory, in_doubt, snapshot, statement_snapshot};
 
 static mut PREVIOUS: pg_sys::ExecutorStart_hook_type = None;
 
+#[allow(unsafe_code)]
 pub fn install() {
     // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
@@ -29,15 +29,16 @@ pub fn install() {
     }
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_int) {
     // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     unsafe {
         if effective_user::is_to_be_resumed() {
             pg::callback(|| Ok(effective_user::resume()?));
         }
-        if forwarded_time::is_told() {
+        if forwarded_time::has_forwarded_start() {
             pg::callback(|| {
-                forwarded_time::take_over();
+                forwarded_time::use_forwarded_start();
                 Ok(())
             });
         }
@@ -74,7 +75,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         {
             pg::callback(|| {
                 serving::check_query(statement)?;
-                Ok(replicated::see_what_was_missed(statement)?)
+                Ok(replicated::renew_snapshot_after_catch_up(statement)?)
             });
         }
         if is_run && row_log::concerns(statement) {
@@ -122,14 +123,14 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if session::are_snapshots_wanted_first() {
             pg::callback(|| session::take_snapshots_first((*statement).estate));
         }
-        replicated::pass_over_locked(statement);
+        replicated::skip_locked_rows(statement);
         if is_run && replicated::locks_for_update(statement) {
             pg::callback(|| Ok(replicated::lock_in_all_copies(statement)?));
         }
         if is_run && late_actions::are_possible() {
             pg::callback(|| Ok(late_actions::after_start(statement)?));
         }
-        fired_elsewhere::disable_triggers(statement);
+        sender_triggers::disable_triggers(statement);
         participant::fire_if_asked(statement);
         leaving_delete::mark_as_moved(statement);
         action_depth::run_within_trigger(statement);

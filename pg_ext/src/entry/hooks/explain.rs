@@ -4,7 +4,6 @@
 //! Plans have no place for it, so the statement is planned and shown as
 //! PostgreSQL does it itself, with one property more at its end. `EXPLAIN EXECUTE`
 //! does not come this way.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -22,6 +21,7 @@ thread_local! {
     static REASONS: RefCell<Vec<(&'static CStr, String)>> = const { RefCell::new(Vec::new()) };
 }
 
+#[allow(unsafe_code)]
 pub fn install() {
     // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
@@ -51,6 +51,7 @@ fn record(query: *const pg_sys::Query, label: &'static CStr, reason: &str) {
     }
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn explain(
     query: *mut pg_sys::Query,
     cursor_options: c_int,
@@ -88,6 +89,7 @@ unsafe extern "C-unwind" fn explain(
 }
 
 /// Adds a property to the statement that was shown last, by reopening its group.
+#[allow(unsafe_code)]
 unsafe fn add_property(es: *mut pg_sys::ExplainState, label: &CStr, value: &str) {
     let value = CString::new(value).unwrap_or_default();
     // SAFETY: EXPLAIN's own state and text, with the group's end as its last line.

@@ -4,7 +4,6 @@
 //! moved to another partition. SQL has no DELETE that sets this mark. So the executor is given a
 //! wrapper's routine for the partition, which deletes as tuple routing does. Triggers and foreign keys
 //! fire around it as around any deletion.
-#![allow(unsafe_code)]
 
 use std::ffi::CStr;
 
@@ -20,6 +19,7 @@ use crate::node::session_kind::is_node_session;
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
+#[allow(unsafe_code)]
 pub unsafe fn mark_as_moved(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: a started statement has its text and its plan state. The tag names the struct, which has
     // `mt_nrels` result relations. The routine lives as long as they do.
@@ -52,6 +52,7 @@ pub unsafe fn mark_as_moved(statement: *mut pg_sys::QueryDesc) {
 }
 
 /// Deletes the row that `plan_row` identifies; null if it is gone already. A frame without destructors.
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn delete(
     estate: *mut EState,
     partition: *mut ResultRelInfo,

@@ -2,7 +2,6 @@
 //!
 //! This is done when the query is planned, because views, rules, policies and function bodies keep
 //! ONLY in stored trees, which may be older than the table's distribution.
-#![allow(unsafe_code)]
 
 use fdw::router::Levels;
 use pg::Report;
@@ -15,6 +14,7 @@ use crate::catalog::{database, registry};
 
 static mut PREVIOUS: pg_sys::get_relation_info_hook_type = None;
 
+#[allow(unsafe_code)]
 pub fn install() {
     // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
@@ -27,6 +27,7 @@ pub fn install() {
 ///
 /// # Safety
 /// `query` is valid and rewritten, and the planner may change it.
+#[allow(unsafe_code)]
 pub unsafe fn include_partitions(query: *mut pg_sys::Query) -> Result<(), Report> {
     // SAFETY: the query outlives its levels, whose range tables hold RangeTblEntry nodes.
     unsafe {
@@ -47,6 +48,7 @@ pub unsafe fn include_partitions(query: *mut pg_sys::Query) -> Result<(), Report
 
 /// Takes ONLY off a table that the planner has found only by inlining a function, and calls [`null_rows`], which needs
 /// the same moment. A frame without destructors.
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn describe_relation(
     root: *mut pg_sys::PlannerInfo,
     relid: pg_sys::Oid,

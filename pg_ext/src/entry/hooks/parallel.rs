@@ -2,7 +2,6 @@
 //!
 //! A worker does not share its leader's sessions with other nodes. There it would have other snapshots, miss what
 //! the transaction has written, and wait for the transaction's own locks.
-#![allow(unsafe_code)]
 
 use fdw::session;
 use pg::Report;
@@ -25,6 +24,7 @@ const CANDIDATES: &str = "
 ///
 /// # Safety
 /// `planned` is a valid plan.
+#[allow(unsafe_code)]
 pub unsafe fn concerns(planned: *const pg_sys::PlannedStmt) -> bool {
     // SAFETY: the plan is valid.
     unsafe { (*planned).parallelModeNeeded && session::calls_functions(planned) }
@@ -34,6 +34,7 @@ pub unsafe fn concerns(planned: *const pg_sys::PlannedStmt) -> bool {
 ///
 /// # Safety
 /// `planned` has just been made by the planner.
+#[allow(unsafe_code)]
 pub unsafe fn keep_in_leader(planned: *mut pg_sys::PlannedStmt) -> Result<(), Report> {
     if !database::in_cluster_database() || !is_installed() {
         return Ok(());

@@ -211,7 +211,7 @@ unsafe fn before(
             }
             return Ok(planning);
         }
-        replicated::note_planning(source.is_null() || source != pg_sys::debug_query_string);
+        replicated::record_planning(source.is_null() || source != pg_sys::debug_query_string);
         planning.merges = merge::is_into_sharded(query)?;
         let mut by_partition = std::ptr::null_mut();
         if settings::enable_router() {

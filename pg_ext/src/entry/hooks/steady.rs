@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL makes a few custom plans for a prepared statement, and then a generic one. That one is given the last
 //! values of the parameters that the sender marks as [`Steady`]. It stays generic, and only its estimates are better.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -30,6 +29,7 @@ thread_local! {
 ///
 /// # Safety
 /// `parameters` are the planner's, for a statement with this text.
+#[allow(unsafe_code)]
 pub unsafe fn estimate_by(text: &str, parameters: pg_sys::ParamListInfo) -> pg_sys::ParamListInfo {
     let Some(steady) = Steady::of(text) else { return parameters };
     let mut hasher = DefaultHasher::new();
@@ -56,6 +56,7 @@ pub unsafe fn estimate_by(text: &str, parameters: pg_sys::ParamListInfo) -> pg_s
 }
 
 /// Copies a statement's parameters, leaving only the steady ones valid.
+#[allow(unsafe_code)]
 unsafe fn copy_of(parameters: pg_sys::ParamListInfo, steady: &Steady) -> Seen {
     // SAFETY: `parameters` is valid, and its copy has `numParams` entries.
     unsafe {

@@ -107,7 +107,7 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
             return call_deferred(info, data, handler);
         }
         let Some(parent) = parent_of(partition) else { return handler(info) };
-        if let Some(row) = ranges::passed_over(&*data) {
+        if let Some(row) = ranges::row_if_skipped(&*data) {
             return row.into();
         }
         if reports::is_report(&*data) {
@@ -140,7 +140,7 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
         let trigger = deferred::deferrable(table, (*(*data).tg_trigger).tgoid);
         if !trigger.is_null() {
             let (event, row, new) = (seen.tg_event, seen.tg_trigtuple, seen.tg_newtuple);
-            deferred::put_off(table, trigger, Change { event, row, new });
+            deferred::defer(table, trigger, Change { event, row, new });
             raw::RelationClose(table);
             return NO_ROW;
         }

@@ -1,6 +1,5 @@
 //! TRUNCATE of leaves, from another node, whose user may truncate the parent: nobody has privileges on leaves (see
 //! `hooks::copy`). Leaves have no triggers, so no code of anybody runs.
-#![allow(unsafe_code)]
 
 use std::ffi::c_int;
 
@@ -12,6 +11,7 @@ use pgrx::prelude::*;
 /// # Safety
 /// `statement` is a valid TRUNCATE of leaves, each named once, sent by another
 /// node at top level; `completion` is null or valid.
+#[allow(unsafe_code)]
 pub unsafe fn receive(
     statement: *mut pg_sys::TruncateStmt,
     completion: *mut pg_sys::QueryCompletion,

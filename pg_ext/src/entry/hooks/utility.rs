@@ -14,7 +14,7 @@ use crate::catalog::event_triggers::EventTriggers;
 use crate::ddl::{self, Finish, Reach, Received, Step};
 use crate::entry::utility;
 use crate::tables::references;
-use crate::tables::unique::{self, Later};
+use crate::tables::unique::{self, KeyMaintenance};
 use crate::txn::advisory;
 use crate::txn::statement_snapshot::CopySnapshot;
 use crate::txn::sync_commit::wait;
@@ -63,7 +63,7 @@ struct Decision {
     /// What to do afterwards; null for nothing. Freed with its memory context.
     finish: *mut Finish,
     /// What to do for unique keys after `finish`; null for nothing. Freed with its memory context.
-    later: *mut Later,
+    later: *mut KeyMaintenance,
 }
 
 pub fn install() {
@@ -132,11 +132,11 @@ unsafe extern "C-unwind" fn process_utility(
                 });
             }
             // COPY fires triggers by itself.
-            if unique::are_noted() {
-                pg::callback(|| Ok(unique::write_down()?));
+            if unique::has_pending_changes() {
+                pg::callback(|| Ok(unique::flush_statement()?));
             }
-            if references::are_noted() {
-                pg::callback(|| Ok(references::settle()?));
+            if references::has_pending_changes() {
+                pg::callback(|| Ok(references::enforce_pending()?));
             }
             ddl::enter(outer);
             let copied = fdw::end_counting(copied);

@@ -1,5 +1,4 @@
 //! Applies the changes in a journal to the replicas.
-#![allow(unsafe_code)]
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -18,8 +17,9 @@ use super::journal::{self, Journal};
 use super::local::{self, Held};
 use super::rows::Rows;
 use super::schema::wait_for_definition;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries};
-use crate::partitions::lookup::{find, owner_of};
+use crate::partitions::lookup::owner_of;
 use crate::transfer::{execute, mark_generated, set_apply_settings};
 
 /// The name of the table that holds the decisions of distributed transactions.
@@ -121,6 +121,7 @@ impl Applier {
 
     /// Applies complete units until none is left or `is_enough` returns true. `between` is called regularly to receive
     /// further changes. Needs a transaction.
+    #[allow(unsafe_code)]
     pub fn apply(
         &mut self,
         journal: &mut Journal,
@@ -325,7 +326,7 @@ impl Applier {
             Entry::Occupied(rows) => rows.into_mut(),
             Entry::Vacant(none) => {
                 let target = self.targets.get(&relation.name);
-                let table = find(REPLICA_SCHEMA, &relation.name);
+                let table = find_by_name(REPLICA_SCHEMA, &relation.name);
                 // The worker connects again, and drops the replica if its table is still missing.
                 let (target, table) = target.zip(table).ok_or_else(replaced)?;
                 let rows = Rows::begin(table, relation, target.owner).ok_or_else(replaced)?;

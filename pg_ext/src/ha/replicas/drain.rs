@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 
 use super::publisher::{lagging_replica_nodes, replica_nodes_of};
 use super::reconciler::may_have_replicas;
-use super::sql::{before_change, drop_for_change};
+use super::sql::{drop_all_for_change, drop_for_change};
 use crate::catalog::{find_catalog, queries, registry};
 use crate::partitions::lookup::leaves_here;
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
@@ -20,11 +20,11 @@ use crate::schema_change;
 
 /// Drains the streams of a table before a change that its replicas are to follow. Returns false if no replica can. The
 /// current transaction must hold the DDL lock, and block writers of the parent on all nodes.
-pub fn settle(rel: pg_sys::Oid) -> Result<bool, Report> {
+pub fn drain_streams(rel: pg_sys::Oid) -> Result<bool, Report> {
     let registry = registry()?;
     let Some(table) = registry.table_of(rel) else { return Ok(false) };
     // PostgreSQL refuses the change, and writers are not kept off.
-    if !compat::owns_relation(rel) || !settle_group(table.group_id)? {
+    if !compat::owns_relation(rel) || !drop_unable_to_follow(table.group_id)? {
         return Ok(false);
     }
     let present = schema_change::present(&schema_change::missing_members()?)?;
@@ -43,13 +43,13 @@ pub fn settle(rel: pg_sys::Oid) -> Result<bool, Report> {
 
 /// Before any change of a group's tables that replicas are to follow: drops those that are being made, and
 /// those of nodes that take no part in it. False if none is left.
-pub fn settle_group(group: TableId) -> Result<bool, Report> {
+pub fn drop_unable_to_follow(group: TableId) -> Result<bool, Report> {
     if !may_have_replicas(group)? {
         return Ok(false);
     }
     let missing = schema_change::missing_members()?;
     if registry()?.placement(group).unwrap_or_default().iter().any(|it| missing.contains(it)) {
-        return before_change(group).map(|()| false);
+        return drop_all_for_change(group).map(|()| false);
     }
     let being_made = queries::read_latest(
         find_catalog(c"move").unwrap_or_default(),

@@ -1,7 +1,5 @@
 //! Applies the last changes of a node before its replicas are promoted.
 
-use std::time::Duration;
-
 use cluster::metadata::Metadata;
 use cluster::txn::{Gid, Incarnation};
 use cluster::{NodeId, PartitionNumber, TableId};
@@ -13,12 +11,8 @@ use super::journal::Journal;
 use super::{local, receiver};
 use crate::catalog::{ActingAs, registry};
 use crate::node::log_client::confirmed_metadata;
+use crate::timeouts::{JOURNAL_RELEASE_POLL_INTERVAL, JOURNAL_RELEASE_TIMEOUT};
 use crate::txn::recovery::{decided_elsewhere, mark_finishing, record_outcome};
-
-/// How long a promotion waits for the terminated replica worker to release its journal.
-const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of a promotion's attempts to open a journal that is in use.
-const JOURNAL_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Applies everything that was received from `source`, and returns the complete replicas. `lost_incarnation` is the one
 /// in which the source failed, or 0 for a planned switchover. After a failure its transactions are resolved, too.

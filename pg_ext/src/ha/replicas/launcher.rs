@@ -15,14 +15,8 @@ use crate::node::identity::my_identity_if_any;
 use crate::node::serving;
 use crate::node::worker::{LastError, end_orphans, has_ended};
 use crate::settings;
+use crate::timeouts::{EMPTY_STREAM_TIMEOUT, REPLICA_LAUNCHER_INTERVAL, REPLICA_SWEEP_INTERVAL};
 use crate::txn::recovery::Unblocker;
-
-/// Interval of the checks whether each source of local replicas has a worker.
-const REPLICA_LAUNCHER_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which tables of former replicas and idle streams are dropped.
-const REPLICA_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an idle replica stream without partitions is kept, since one may be about to be added.
-const EMPTY_STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The replica workers of this node, and the times of the last checks.
 #[derive(Default)]
@@ -46,7 +40,7 @@ impl Launcher {
     }
 
     /// Runs the checks that are due, and returns the time until the next call.
-    pub fn look_after(&mut self) -> Duration {
+    pub fn supervise(&mut self) -> Duration {
         if self
             .last_check
             .is_none_or(|last_check| last_check.elapsed() >= REPLICA_LAUNCHER_INTERVAL)

@@ -1,6 +1,5 @@
 //! Leases of replica nodes. While one is valid, this node acknowledges no commit that the replica node lacks, so that
 //! node may serve reads from its replicas.
-#![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -25,6 +24,7 @@ pub struct Lease {
     until: AtomicU64,
 }
 
+#[allow(unsafe_code)]
 pub static LEASES: Shared<Lease> =
     // SAFETY: `Lease` consists of atomics, for which all zeroes are valid.
     unsafe { Shared::zeroed(c"shardman replica leases", || 64) };
@@ -47,6 +47,7 @@ pub fn watch_lease(replica_node: NodeId, may_be_extended: bool) -> bool {
     now() < lease.until.load(Ordering::SeqCst)
 }
 
+#[allow(unsafe_code)]
 fn extend(replica_node: NodeId) -> bool {
     // The default of `synchronous_commit` may be too low for commits to wait.
     // SAFETY: only this process's main thread writes the variable.

@@ -1,5 +1,4 @@
 //! Replicas that are on this node.
-#![allow(unsafe_code)]
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -15,9 +14,10 @@ use pgrx::prelude::*;
 
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::replica_levels::are_possible;
 use crate::catalog::{ActingAs, find_catalog, forget_registry, queries, registry};
-use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
+use crate::partitions::lookup::{Leaf, leaves, leaves_of};
 
 /// A replica on this node, which covers one partition of every table of a colocation group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +39,7 @@ static HAVE_CHANGED: AtomicBool = AtomicBool::new(true);
 static SOURCE: AtomicU32 = AtomicU32::new(0);
 
 /// Registers the invalidation callback on which [`have_changed`] depends.
+#[allow(unsafe_code)]
 pub fn watch() {
     static WATCHES: Once = Once::new();
     // SAFETY: the callback only uses atomics, and raises no error.
@@ -47,6 +48,7 @@ pub fn watch() {
     });
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sys::Oid) {
     let source = pg_sys::Oid::from(SOURCE.load(Ordering::Relaxed));
     if rel == pg_sys::InvalidOid || rel == source {
@@ -72,6 +74,7 @@ pub fn note_change() {
 }
 
 /// Extends a recent transaction id of this node with its epoch.
+#[allow(unsafe_code)]
 pub fn full_xid(xid: u32) -> u64 {
     // SAFETY: the function reads shared memory under PostgreSQL's own lock.
     let next = unsafe { pg_sys::ReadNextFullTransactionId().value };
@@ -123,7 +126,7 @@ pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
         ));
     }
     for leaf in leaves(relocation)? {
-        if find(REPLICA_SCHEMA, &leaf.name).is_some() {
+        if find_by_name(REPLICA_SCHEMA, &leaf.name).is_some() {
             Spi::run(&format!("DROP TABLE {}", leaf.within(REPLICA_SCHEMA)))?;
         }
         Spi::run(&format!(
@@ -201,7 +204,7 @@ pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
     let mut tables = Vec::new();
     for held in all()?.iter().filter(is_dropped) {
         let leaves = tables_of(held)?.into_iter();
-        let leaves = leaves.filter(|leaf| find(REPLICA_SCHEMA, &leaf.name).is_some());
+        let leaves = leaves.filter(|leaf| find_by_name(REPLICA_SCHEMA, &leaf.name).is_some());
         tables.extend(leaves.map(|leaf| leaf.within(REPLICA_SCHEMA)));
     }
     if !tables.is_empty() {
@@ -220,8 +223,9 @@ pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
 
 /// Drops the replicas of a node that lack a table, or whose changes the node no longer publishes.
 pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
-    let is_whole =
-        |leaf: &Leaf| sent.contains(&leaf.name) && find(REPLICA_SCHEMA, &leaf.name).is_some();
+    let is_whole = |leaf: &Leaf| {
+        sent.contains(&leaf.name) && find_by_name(REPLICA_SCHEMA, &leaf.name).is_some()
+    };
     for held in all()?.iter().filter(|held| held.source == source && held.is_complete) {
         if !tables_of(held)?.iter().all(is_whole) {
             let (group, partition) = (held.group, Some(held.partition));

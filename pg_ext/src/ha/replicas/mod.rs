@@ -35,7 +35,7 @@ use crate::catalog::replica_levels;
 use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::origin::timeline;
 
-pub use drain::{settle, settle_group};
+pub use drain::{drain_streams, drop_unable_to_follow};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch_lease};
 pub use local::{adopt, complete, drop_all, note_change};
@@ -51,7 +51,7 @@ pub use schema::{
     Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
     wait_until_applied,
 };
-pub use sql::{before_change, is_wanted, keep, set_level};
+pub use sql::{drop_all_for_change, is_wanted, set_group_level, set_level};
 
 /// The name of the streams that bring changes to this node.
 pub fn own_stream() -> Result<String, Report> {

@@ -2,7 +2,6 @@
 //!
 //! Replicas get a transaction when it commits, and a failover finishes only those that nodes have prepared. A user's
 //! would be committed later into partitions that the failover has replaced, and its locks would keep the node from returning.
-#![allow(unsafe_code)]
 
 use std::ffi::c_void;
 
@@ -19,6 +18,7 @@ use crate::node::session_kind::is_node_session;
 use crate::partitions::lookup::{leaves_of, partitions_here};
 
 /// The transaction callback that refuses PREPARE TRANSACTION. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn check_prepare(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     if event == pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE {
         // SAFETY: this event may raise, and this frame has nothing to drop.
@@ -26,6 +26,7 @@ pub unsafe extern "C-unwind" fn check_prepare(event: pg_sys::XactEvent::Type, _:
     }
 }
 
+#[allow(unsafe_code)]
 fn check() -> Result<(), Report> {
     if !database::in_cluster_database() || is_node_session() || !is_installed() {
         return Ok(());

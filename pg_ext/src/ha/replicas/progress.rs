@@ -1,5 +1,4 @@
 //! The progress of the replica workers, in shared memory.
-#![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -30,6 +29,7 @@ pub struct Progress {
     asked: AtomicU64,
 }
 
+#[allow(unsafe_code)]
 pub static PROGRESS: Shared<Progress> =
     // SAFETY: `Progress` consists of atomics, for which all zeroes are valid.
     unsafe { Shared::zeroed(c"shardman replicas", || 64) };

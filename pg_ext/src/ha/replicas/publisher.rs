@@ -1,6 +1,6 @@
 //! The source's side of replicas: a *stream*, which is a publication and a slot, for each replica node.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
@@ -15,22 +15,18 @@ use pgrx::spi::quote_literal;
 use super::output;
 use super::reconciler::may_have_replicas;
 use crate::catalog::generated::run_generated;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, Member, queries, registry};
 use crate::node::identity::my_identity;
 use crate::partitions::lookup::{
-    Leaf, find, leaves, leaves_here, leaves_of, lock_leaves, part_name, partitions_here,
+    Leaf, leaves, leaves_here, leaves_of, lock_leaves, part_name, partitions_here,
 };
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::timeouts::{REPLICA_DRAIN_POLL_INTERVAL, REPLICA_DRAIN_TIMEOUT, STREAM_QUERY_TIMEOUT};
 use crate::transfer::{create_slot, drop_slot, ensure_replica_identity, flush_wal};
 
 /// What names of publications and slots for replicas begin with.
 pub const PREFIX: &str = "shardman_replica_";
-/// Timeout for connecting to the source of replicas, and for its description of their stream.
-const STREAM_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a source waits for its replica nodes to receive all that it has written.
-const REPLICA_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval of a source's checks whether its replica nodes have received all that it has written.
-const REPLICA_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The name of the publication, the slot and the connection for a replica node. A server that was restored or promoted
 /// has its own timeline, and may lack what its predecessor has confirmed.
@@ -269,7 +265,7 @@ fn streams_of(leaf: &str) -> Result<Vec<String>, Report> {
         "SELECT p.pubname FROM pg_catalog.pg_publication_rel AS r
               JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid
          WHERE r.prrelid OPERATOR(pg_catalog.=) $1 AND pg_catalog.starts_with(p.pubname::pg_catalog.text, $2)",
-        &[find(LEAF_SCHEMA, leaf).into(), PREFIX.into()],
+        &[find_by_name(LEAF_SCHEMA, leaf).into(), PREFIX.into()],
     )?;
     rows::parse_all(&rows)
 }

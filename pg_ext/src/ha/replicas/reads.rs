@@ -13,8 +13,8 @@ use pgrx::prelude::*;
 
 use super::progress::{self, Progress};
 use super::{leases, local};
+use crate::catalog::relation::find_by_name;
 use crate::node::identity::my_identity;
-use crate::partitions::lookup::find;
 
 /// The table of a complete replica on this node.
 struct Replica {
@@ -68,7 +68,7 @@ fn load_replicas() -> Result<HashMap<pg_sys::Oid, Replica>, Report> {
     let mut replicas = HashMap::new();
     for held in local::all()?.iter().filter(|held| held.is_complete) {
         for leaf in local::tables_of(held)? {
-            if let Some(table) = find(REPLICA_SCHEMA, &leaf.name) {
+            if let Some(table) = find_by_name(REPLICA_SCHEMA, &leaf.name) {
                 let replica = Replica { source: held.source, table, made_by: held.changed_by };
                 replicas.insert(leaf.oid, replica);
             }

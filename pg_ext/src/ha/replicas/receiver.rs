@@ -1,5 +1,4 @@
 //! The worker that receives the changes of one node and applies them to the replicas.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::time::{Duration, Instant};
@@ -24,22 +23,14 @@ use crate::jobs::is_transient;
 use crate::node::identity::my_identity;
 use crate::node::origin::timeline;
 use crate::node::worker;
+use crate::timeouts::{
+    JOURNAL_TRIM_INTERVAL, REPLICA_APPLY_DELAY, REPLICA_APPLY_TIME_SLICE,
+    REPLICA_WORKER_CHECK_INTERVAL, REPLICA_WORKER_IDLE_TIMEOUT, REPLICA_WORKER_RETRY_INTERVAL,
+};
 use crate::txn::gate;
 
 /// The worker's `backend_type` in `pg_stat_activity`.
 pub const TYPE: &str = "shardman replica worker";
-/// Interval of a replica worker's checks whether its source still has replicas on this node.
-const REPLICA_WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a replica worker runs without replicas: its source's commits may still wait for it, and new ones may come.
-const REPLICA_WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a replica worker applies changes before it receives again.
-const REPLICA_APPLY_TIME_SLICE: Duration = Duration::from_millis(5);
-/// How long a replica worker collects changes, in order to apply many transactions in one.
-const REPLICA_APPLY_DELAY: Duration = Duration::from_millis(30);
-/// Delay before a replica worker reconnects after an error.
-const REPLICA_WORKER_RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// Interval at which applied changes are removed from a replica's journal.
-const JOURNAL_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the worker; `None` if the server has none to spare.
 pub fn start(source: NodeId) -> Option<DynamicBackgroundWorker> {
@@ -73,13 +64,14 @@ fn name_for(source: NodeId) -> String {
     format!("replicas of node {source}")
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
     worker::begin_as_backend();
     // Cluster-wide snapshots need not hold up these commits, which repeat those of another node.
-    gate::pass_freely();
+    gate::exempt_process();
     // The journal has everything that a crash would lose.
     // SAFETY: only this process's main thread uses the variable.
     unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
@@ -121,6 +113,7 @@ fn abandon_replicas(source: NodeId, reason: &Report) -> Result<(), Report> {
 }
 
 /// Flushes this worker's commits, which are asynchronous.
+#[allow(unsafe_code)]
 fn flush_commits() {
     // SAFETY: `XactLastCommitEnd` is the end of a record that this process has inserted, or 0.
     unsafe { pg_sys::XLogFlush(pg_sys::XactLastCommitEnd) };

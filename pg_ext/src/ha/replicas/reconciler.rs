@@ -1,7 +1,7 @@
 //! Submits the jobs that fail over nodes and rebuild missing replicas, and drops surplus replicas.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::ddl::DroppedReplicas;
 use cluster::jobs::{JobKind, JobStatus, may_make_replica, room_for_replicas};
@@ -22,12 +22,8 @@ use crate::node::role::random_hex;
 use crate::partitions::lookup::part_name;
 use crate::schema_change::lock_ddl;
 use crate::settings;
+use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL};
 use crate::txn::deadlock::Observers;
-
-/// Interval of the reconciler's checks for missing and surplus replicas.
-const RECONCILER_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval of the reconciler's checks while replicas are missing.
-const RECONCILER_BUSY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The state that the reconciler keeps between its checks.
 #[derive(Default)]
@@ -60,7 +56,7 @@ struct Due {
 
 impl Reconciler {
     /// Submits failovers of nodes that are down. The first active node also has replicas built and dropped.
-    pub fn look_after(&mut self, metadata: &Metadata, me: NodeId) -> Result<(), Report> {
+    pub fn supervise(&mut self, metadata: &Metadata, me: NodeId) -> Result<(), Report> {
         // The check below may wait for the failed node, and the caller starts the job only afterwards.
         if submit_failovers(metadata, me)? {
             return Ok(());
@@ -167,7 +163,7 @@ fn submit_failovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
     let mut is_due = metadata.jobs().all().any(|job| {
         matches!(job.kind, JobKind::ReplaceNode { .. }) && job.status == JobStatus::Waiting
     });
-    for node in metadata.nodes().filter(|node| metadata.needs_takeover(node.id)) {
+    for node in metadata.nodes().filter(|node| metadata.needs_failover(node.id)) {
         let node = node.id;
         let mut key = format!("replace node {node} in epoch {}", metadata.epoch());
         // A removal waits for the failover, also if an earlier one was canceled.

@@ -77,7 +77,7 @@ impl Rows {
                 inputs,
                 estate,
                 result,
-                epq: compat::begin_looking_again(estate),
+                epq: compat::init_eval_plan_qual(estate),
                 key: slot(),
                 found: pg_sys::table_slot_create(relation, std::ptr::null_mut()),
                 row: slot(),

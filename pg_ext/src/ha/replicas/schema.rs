@@ -1,7 +1,7 @@
 //! Applies schema changes to the replicas on this node, in the transaction that changes their tables. Their streams
 //! have been drained by then: see `drain`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::ddl::{DroppedReplicas, NodeCommand};
 use cluster::sharding::{LeafName, REPLICA_SCHEMA};
@@ -14,19 +14,16 @@ use super::local::{self, Held};
 use super::{progress, publisher, receiver};
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, find_catalog, queries, registry, replica_levels};
-use crate::partitions::lookup::{Leaf, find, leaf_of, owner_of};
+use crate::partitions::lookup::{Leaf, leaf_of, owner_of};
 use crate::partitions::row_triggers::RowTriggers;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::schema_change::{self, send};
+use crate::timeouts::{REPLICA_APPLY_POLL_INTERVAL, REPLICA_APPLY_TIMEOUT};
 use crate::transfer::{
     Bound, create_lookup_index, drop_refusing_checks, has_key, make_like_parent,
 };
-
-/// How long a schema change waits, with its table locked, for replicas to apply the changes that they have received.
-const REPLICA_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval of the checks whether replicas have applied the changes that they have received.
-const REPLICA_APPLY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The replicas of a table, which are its partitions while an ALTER TABLE runs: PostgreSQL does to them
 /// what it does to the others.
@@ -133,7 +130,7 @@ pub fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
     let mut replicas = Vec::new();
     for held in held_of(table)? {
         let leaf = leaf_of(table, held.partition)?;
-        replicas.extend(find(REPLICA_SCHEMA, &leaf.name).map(|replica| (replica, leaf)));
+        replicas.extend(find_by_name(REPLICA_SCHEMA, &leaf.name).map(|replica| (replica, leaf)));
     }
     Ok(replicas)
 }

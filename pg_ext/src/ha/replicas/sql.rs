@@ -44,11 +44,11 @@ pub fn set_level(rel: pg_sys::Oid, level: i32) -> Result<(), Report> {
         .hint("Replicated tables are on every node anyway."));
     };
     ranges::refuse_replicas(group)?;
-    keep(group, count)
+    set_group_level(group, count)
 }
 
 /// Sets the number of replicas of a group and its unique keys on all nodes. The transaction must hold the DDL lock.
-pub fn keep(group: TableId, count: u16) -> Result<(), Report> {
+pub fn set_group_level(group: TableId, count: u16) -> Result<(), Report> {
     // A table cannot be written without the values of its unique keys.
     let of_keys = queries::look_up::<Vec<i64>>(
         "SELECT ARRAY(
@@ -153,7 +153,7 @@ fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
 }
 
 /// Drops a group's replicas before a schema change that they cannot follow. The wanted number is rebuilt afterwards.
-pub fn before_change(group: TableId) -> Result<(), Report> {
+pub fn drop_all_for_change(group: TableId) -> Result<(), Report> {
     drop_for_change(DroppedReplicas { group, partition: None, node: None })
 }
 
@@ -180,7 +180,7 @@ fn list_replica_holders() -> TableIterator<'static, (name!(node_id, i32), name!(
 {
     let replica_nodes = match log_client::ask(&Request::ReplicaNodes).or_raise() {
         Response::ReplicaNodes(replica_nodes) => replica_nodes,
-        _ => jobs::log::unexpected_response().raise(),
+        _ => log_client::unexpected_answer().raise(),
     };
     let ids = |of: ReplicaNodes| of.in_sync.into_iter().map(|node| node.0 as i32).collect();
     TableIterator::new(replica_nodes.into_iter().map(move |(node, _, of)| (node.0 as i32, ids(of))))

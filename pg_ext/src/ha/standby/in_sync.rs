@@ -1,6 +1,5 @@
 //! The primary's side: makes commits wait for its *followers*, which are its standby and its replica nodes, and records
 //! in the metadata log which of them are in sync.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -22,21 +21,14 @@ use crate::node::identity::my_identity_if_any;
 use crate::node::worker::LastError;
 use crate::node::{incarnation, log_client, serving, unconfirmed_commits};
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::timeouts::{
+    FOLLOWER_CHECK_INTERVAL, FOLLOWER_IDLE_CHECK_INTERVAL, REPLACED_SERVER_FENCE_DURATION,
+    STANDBY_PROBE_TIMEOUT, STANDBY_VERSION_CHECK_INTERVAL,
+};
 use crate::transfer;
 
-/// Interval of a node's checks whether its standby and its replica nodes are in sync.
-const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval at which a node without standby and replica nodes checks for new ones.
-const FOLLOWER_IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which a standby with an older release is asked for its version.
-const STANDBY_VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout for a primary's queries on its standby, during which commits may be waiting.
-const STANDBY_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a server fences itself each time it finds that it was replaced; longer than the interval of that check.
-const REPLACED_SERVER_FENCE_DURATION: Duration = Duration::from_secs(10);
-
 /// The state that is kept between two checks of this node's followers.
-pub struct Watch {
+pub struct FollowerMonitor {
     last_check: Option<Instant>,
     interval: Duration,
     last_error: LastError,
@@ -59,9 +51,9 @@ struct SeenBefore {
     confirmed: Instant,
 }
 
-impl Default for Watch {
+impl Default for FollowerMonitor {
     fn default() -> Self {
-        Watch {
+        FollowerMonitor {
             last_check: None,
             interval: FOLLOWER_IDLE_CHECK_INTERVAL,
             last_error: LastError::default(),
@@ -106,9 +98,9 @@ struct Stream {
     is_waited_for: bool,
 }
 
-impl Watch {
+impl FollowerMonitor {
     /// Checks the followers if that is due, and returns the time until the next check.
-    pub fn look_after(&mut self) -> Duration {
+    pub fn supervise(&mut self) -> Duration {
         // The clock is read only once, since it advances between two reads.
         let waited = self.last_check.map(|last_check| last_check.elapsed());
         if let Some(rest) = waited.and_then(|waited| self.interval.checked_sub(waited))
@@ -127,6 +119,7 @@ impl Watch {
     }
 
     /// Checks the followers and takes the next step. Returns whether there are any.
+    #[allow(unsafe_code)]
     fn check_followers(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else {
             serving::note_follower_in_sync(false);
@@ -350,6 +343,7 @@ fn check_has_received(standby: &Standby, confirmed: u64) -> Result<(), Report> {
 }
 
 /// Sets `synchronous_standby_names` as ALTER SYSTEM does; none for its default.
+#[allow(unsafe_code)]
 fn set_names(names: Option<&str>) -> Result<(), Report> {
     let sql = match names {
         Some(names) => format!(

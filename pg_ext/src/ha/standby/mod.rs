@@ -16,5 +16,5 @@ mod sql;
 mod switchover;
 
 pub use fence::{is_watched, refuse_clients, watch_logins};
-pub use in_sync::Watch;
-pub use promotion::until_promoted;
+pub use in_sync::FollowerMonitor;
+pub use promotion::wait_until_promoted;

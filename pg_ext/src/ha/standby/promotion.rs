@@ -1,9 +1,7 @@
 //! The standby's side of a failover: it asks to replace its node's server, and promotes itself when the log agrees.
-#![allow(unsafe_code)]
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use cluster::NodeId;
 use pg::Report;
@@ -18,14 +16,10 @@ use crate::node::identity::{folder, my_identity_if_any};
 use crate::node::{incarnation, worker};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
-
-/// Interval at which a standby asks whether it may be promoted.
-const STANDBY_PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for a standby to connect to another node, and for that node's answer.
-const STANDBY_PROMOTION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::timeouts::{STANDBY_PROMOTION_POLL_INTERVAL, STANDBY_PROMOTION_QUERY_TIMEOUT};
 
 /// Waits until this server is promoted. Returns false if it is shut down first.
-pub fn until_promoted() -> bool {
+pub fn wait_until_promoted() -> bool {
     let (mut candidate, mut has_place) = (Candidate::default(), false);
     while is_standby() {
         if !worker::wait(STANDBY_PROMOTION_POLL_INTERVAL) {
@@ -121,6 +115,7 @@ fn data_directory() -> PathBuf {
 }
 
 /// Requests the promotion of this server, as `pg_promote()` does.
+#[allow(unsafe_code)]
 fn promote() -> std::io::Result<()> {
     File::create(data_directory().join("promote"))?;
     // SAFETY: `kill` takes no pointer. At this signal the postmaster checks for the file.

@@ -1,7 +1,5 @@
 //! The SQL-callable functions of standbys.
 
-use std::time::Duration;
-
 use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, NodeState, Outcome, Standby, StandbyCommand};
 use cluster::standby_sync::is_ours;
@@ -14,14 +12,11 @@ use raft::{Request, Response};
 use super::promotion::incarnation_file_error;
 use super::{receiver, switchover};
 use crate::catalog::{Member, registry};
-use crate::jobs::log::unexpected_response;
 use crate::node::address::Address;
 use crate::node::incarnation;
-use crate::node::log_client::{self, propose};
+use crate::node::log_client::{self, propose, unexpected_answer};
 use crate::rpc::autonomous::AutonomousConnection;
-
-/// Timeout for connecting to a server, and for its answers, in the SQL functions that manage standbys.
-pub const STANDBY_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::timeouts::STANDBY_COMMAND_TIMEOUT;
 
 #[pg_extern(sql = false)]
 fn add_standby(node: i32, connstr: &str) {
@@ -100,7 +95,7 @@ fn take_place(node: i32, name: &str, incarnation: i64) -> bool {
             false
         }
         Response::Proposed { .. } => true,
-        _ => unexpected_response().raise(),
+        _ => unexpected_answer().raise(),
     }
 }
 
@@ -174,7 +169,7 @@ fn check_names(member: &Member) -> Result<(), Report> {
 pub fn all() -> Result<Vec<(NodeId, NodeState, Standby)>, Report> {
     match log_client::ask(&Request::Standbys)? {
         Response::Standbys(standbys) => Ok(standbys),
-        _ => Err(unexpected_response()),
+        _ => Err(unexpected_answer()),
     }
 }
 

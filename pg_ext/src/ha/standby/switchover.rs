@@ -1,7 +1,6 @@
 //! Switchover and failover to a node's standby at an administrator's request.
-#![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Standby};
 use cluster::{LogIndex, NodeId};
@@ -10,22 +9,16 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::in_sync::end_clients;
-use super::sql::{STANDBY_COMMAND_TIMEOUT, all, unknown};
+use super::sql::{all, unknown};
 use crate::catalog::{Member, registry};
-use crate::jobs::log::unexpected_response;
 use crate::node::identity::my_identity;
-use crate::node::log_client::{self, propose};
+use crate::node::log_client::{self, propose, unexpected_answer};
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
-
-/// How long a switchover waits for the standby to receive the primary's last WAL.
-const SWITCHOVER_WAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the primary stays fenced for a switchover, unless the fence is lifted.
-const SWITCHOVER_FENCE_DURATION: Duration = Duration::from_secs(60);
-/// How long a switchover waits for the standby to serve as the node.
-const SWITCHOVER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a switchover waits in one request for new entries of the metadata log.
-const SWITCHOVER_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::timeouts::{
+    STANDBY_COMMAND_TIMEOUT, SWITCHOVER_FENCE_DURATION, SWITCHOVER_LOG_WAIT_TIMEOUT,
+    SWITCHOVER_PROMOTION_TIMEOUT, SWITCHOVER_WAL_TIMEOUT,
+};
 
 /// Fences the node's server and waits until its standby is promoted.
 pub fn switch_over(node: NodeId) -> Result<(), Report> {
@@ -99,7 +92,7 @@ fn hand_over(
 /// Fails unless a majority of the voters remains without `node`: the log must admit the standby, which has no vote yet.
 fn check_majority_without(node: NodeId) -> Result<(), Report> {
     let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else {
-        return Err(unexpected_response());
+        return Err(unexpected_answer());
     };
     let registry = registry()?;
     let is_up = |id: &&NodeId| {
@@ -125,7 +118,7 @@ fn check_majority_without(node: NodeId) -> Result<(), Report> {
 /// Moves the leadership of the metadata log away from `node`, so that the switchover need not wait for an election.
 fn move_leadership_from(node: NodeId) -> Result<(), Report> {
     let Response::Status(status) = log_client::ask(&Request::LeaderStatus)? else {
-        return Err(unexpected_response());
+        return Err(unexpected_answer());
     };
     if status.node_id == Some(node) {
         log_client::ask(&Request::TransferLeadership { to: None })?;
@@ -177,6 +170,7 @@ fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
 }
 
 /// Fences this server and ends its clients' sessions, or lifts the fence. Returns the end of its flushed WAL.
+#[allow(unsafe_code)]
 pub fn step_down(steps_down: bool) -> Result<u64, Report> {
     if steps_down {
         serving::fence_clients(SWITCHOVER_FENCE_DURATION);

@@ -8,7 +8,6 @@
 //!
 //! For a replicated table each node builds the whole index on its copy. Then all of
 //! them get the name that was asked for, in one transaction.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 use std::time::Duration;
@@ -24,16 +23,15 @@ use serde::{Deserialize, Serialize};
 
 use super::indexes::{Leaf, copy_of, drop_loose_index, leaves_of, loose_indexes_of, replicas_of};
 use crate::catalog::registry;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, LooseIndex, Next};
-use crate::jobs::{self, Tasking, top_level};
+use crate::jobs::{self, RunningTask, top_level};
 use crate::node::serving;
 use crate::schema_change;
+use crate::timeouts::INDEX_BUILD_SERVING_POLL_INTERVAL;
 
 const BUILD: &str = "build";
 const DROP: &str = "drop";
-/// Interval at which an index build checks whether its node, which has just returned, is serving.
-const INDEX_BUILD_SERVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An index to be built.
 pub struct CreateIndex(pub IndexBuild);
@@ -55,7 +53,7 @@ enum State {
 }
 
 impl Kind for CreateIndex {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         match driving.state()? {
             State::Building => {
                 driving.wait_for_older_jobs()?;
@@ -99,7 +97,7 @@ impl Kind for CreateIndex {
         }
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.run_everywhere(DROP)?;
         debug_assert!(matches!(driving.ending(), Some(Ending::Failed | Ending::Canceled)));
         Ok(Next::Finished(String::new()))
@@ -115,7 +113,7 @@ impl Kind for CreateIndex {
         Ok(loose_indexes_of(self.0.table)?.into_iter().filter(is_built).collect())
     }
 
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         match tasking.what.as_str() {
             BUILD => self.build(tasking),
             DROP => self.drop_built(tasking.job.id),
@@ -125,7 +123,7 @@ impl Kind for CreateIndex {
 }
 
 impl CreateIndex {
-    fn build(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn build(&self, tasking: &RunningTask) -> Result<String, Report> {
         let id = tasking.job.id;
         // A node that has just returned may lack the table, or have outdated rows. Canceling the job ends this wait.
         while !serving::is_serving() {
@@ -179,6 +177,7 @@ impl CreateIndex {
 
     /// The last step on a replicated table. Nothing is left to do if an earlier
     /// attempt came as far as its commit.
+    #[allow(unsafe_code)]
     fn rename_built_index(&self, id: JobId, owner: &str, copy: &str) -> Result<(), Report> {
         let built = index_name(id, self.0.table, None);
         let found = Spi::get_one_with_args::<String>(

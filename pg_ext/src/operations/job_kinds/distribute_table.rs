@@ -6,9 +6,9 @@ use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
 use crate::ddl::common::placement::NewPartitionsHere;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
-use crate::jobs::{Tasking, role_of};
+use crate::jobs::{RunningTask, role_of};
 
 const DISTRIBUTE: &str = "distribute";
 
@@ -34,7 +34,7 @@ impl DistributeTable {
 }
 
 impl Kind for DistributeTable {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.run_tasks([(self.node, DISTRIBUTE.to_owned())].into())?;
         let is_reported = driving.job().tasks.values().all(|task| task.status.is_over());
         if !is_reported && !transaction::in_transaction(|| self.is_done())? {
@@ -46,7 +46,7 @@ impl Kind for DistributeTable {
         Ok(Next::Finished(String::new()))
     }
 
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         if tasking.what != DISTRIBUTE {
             return Err(tasking.unknown());
         }

@@ -8,7 +8,7 @@ use pg::{Report, transaction};
 use pgrx::prelude::*;
 
 use crate::jobs;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 
 /// The job that drops an index.
@@ -17,7 +17,7 @@ pub struct DropIndex {
 }
 
 impl Kind for DropIndex {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.wait_for_older_jobs()?;
         let owner = driving.job().owner.clone();
         transaction::in_transaction(|| {

@@ -3,8 +3,6 @@
 //! The job does not fail. Ending a failover makes the replicas count as out of sync, and they may be all
 //! that is left of the node's partitions.
 
-use std::time::Duration;
-
 use cluster::NodeId;
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, ReplicaCommand};
 use cluster::sharding::{
@@ -17,18 +15,14 @@ use raft::{Request, Response};
 
 use super::promotion::{finish_on, partitions_of, promote, relocation, replicas_on};
 use crate::catalog::replica_levels::levels;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::submit::wait_until_applied;
 use crate::jobs::{self, errors};
 use crate::node::log_client::{self, confirmed_metadata};
 use crate::schema_change::{self, lock_ddl};
+use crate::timeouts::{FAILOVER_POLL_INTERVAL, FAILOVER_RETRY_INTERVAL};
 use crate::txn::recovery::mark_promotion;
-
-/// Interval at which a waiting failover checks whether it can continue.
-const FAILOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before a failover is retried after an error that is not known to be transient.
-const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The job that fails over a node that is down.
 pub struct ReplaceNode {
@@ -44,7 +38,7 @@ enum Progress {
 }
 
 impl Kind for ReplaceNode {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let (message, pause) = match transaction::catching_errors(|| self.attempt()) {
             Ok(Progress::Over(left_out)) => return Ok(Next::Finished(left_out)),
             Ok(Progress::Waiting(reason)) => (reason, FAILOVER_POLL_INTERVAL),
@@ -60,7 +54,7 @@ impl Kind for ReplaceNode {
     }
 
     /// Lets the node return. Replicas that the failover has not touched stay in sync.
-    fn clean_up(&self, _: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, _: &mut JobDriver) -> Result<Next, Report> {
         if confirmed_metadata()?.is_failing_over(self.node) {
             self.propose(ReplicaCommand::EndTakeover)?;
         }
@@ -75,7 +69,7 @@ impl ReplaceNode {
         let mut damaged = Vec::new();
         loop {
             let metadata = confirmed_metadata()?;
-            if !metadata.is_failing_over(node) && !metadata.needs_takeover(node) {
+            if !metadata.is_failing_over(node) && !metadata.needs_failover(node) {
                 let reason = format!("node {node} is back, or has no replicas in sync any more");
                 return Ok(Progress::Over(reason));
             }
@@ -240,7 +234,7 @@ impl ReplaceNode {
         match log_client::ask(&Request::Propose(command))? {
             Response::Proposed { index, outcome: Outcome::Applied } => wait_until_applied(index),
             Response::Proposed { .. } => Ok(()),
-            _ => Err(jobs::log::unexpected_response()),
+            _ => Err(log_client::unexpected_answer()),
         }
     }
 }

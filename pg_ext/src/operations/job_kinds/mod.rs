@@ -22,7 +22,7 @@ use cluster::rebalance::Pin;
 use crate::jobs::kind::Kind;
 
 /// The implementation of a kind of job.
-pub fn of(kind: &JobKind) -> Box<dyn Kind> {
+pub fn implementation_of(kind: &JobKind) -> Box<dyn Kind> {
     match kind.clone() {
         JobKind::CreateIndex(build) => Box::new(create_index::CreateIndex(build)),
         JobKind::Reindex { table, index, .. } => Box::new(reindex::Reindex { table, index }),

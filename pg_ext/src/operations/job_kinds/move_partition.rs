@@ -8,9 +8,9 @@ use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
-use crate::ddl::common::in_use::has_gone_on;
+use crate::ddl::common::in_use::promoted_elsewhere;
 use crate::ha::replicas;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::is_transient;
 use crate::jobs::kind::{Kind, Next};
 use crate::operations::moves::{Driver, abandon};
@@ -28,7 +28,7 @@ pub struct MovePartition {
 
 impl MovePartition {
     /// Fails if the source or the destination is not active. The replica is then built elsewhere.
-    fn check_nodes(&self, driving: &Driving) -> Result<(), Report> {
+    fn check_nodes(&self, driving: &JobDriver) -> Result<(), Report> {
         let active = driving.active_nodes();
         match [self.source, self.destination].into_iter().find(|node| !active.contains(node)) {
             None => Ok(()),
@@ -41,7 +41,7 @@ impl MovePartition {
 
     /// The node to which the partition has failed over, if its source is down. If the source is up, the driver finds
     /// out.
-    fn promoted_on(&self, driving: &Driving) -> Result<Option<NodeId>, Report> {
+    fn promoted_on(&self, driving: &JobDriver) -> Result<Option<NodeId>, Report> {
         if self.stays || driving.active_nodes().contains(&self.source) {
             return Ok(None);
         }
@@ -61,7 +61,7 @@ impl MovePartition {
         })
     }
 
-    fn relocation(&self, driving: &Driving) -> Relocation {
+    fn relocation(&self, driving: &JobDriver) -> Relocation {
         Relocation {
             job: driving.job().id.0 as i64,
             group: self.group,
@@ -74,7 +74,7 @@ impl MovePartition {
 }
 
 impl Kind for MovePartition {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.wait_for_older_jobs()?;
         if self.stays {
             self.check_nodes(driving)?;
@@ -87,7 +87,7 @@ impl Kind for MovePartition {
         let relocation = self.relocation(driving);
         match self.promoted_on(driving)? {
             Some(at) if at == self.destination => abandon(relocation, &driving.active_nodes())?,
-            Some(at) => return Err(has_gone_on(at)),
+            Some(at) => return Err(promoted_elsewhere(at)),
             None => {
                 let done = Driver::begin(relocation, &mut |word| driving.set_message(word))?.run();
                 // If the tables were dropped during this step, the next one finds that no replica is wanted.
@@ -103,7 +103,7 @@ impl Kind for MovePartition {
         Ok(Next::Finished(String::new()))
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let relocation = self.relocation(driving);
         let is_removed = |node| driving.metadata().node(node).is_none();
         let has_lost_node = is_removed(self.source) || is_removed(self.destination);

@@ -5,7 +5,7 @@ use cluster::rebalance::Pin;
 use pg::{Report, transaction};
 
 use super::rebalance::Rebalance;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::operations::moves::{record_pin, restore_pin};
 
@@ -23,7 +23,7 @@ impl PinPartition {
 }
 
 impl Kind for PinPartition {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         // Only the first step sets the pin: a user may have removed it since.
         if driving.job().state.is_empty() {
             transaction::in_transaction(|| record_pin(&self.pin))?;
@@ -31,7 +31,7 @@ impl Kind for PinPartition {
         Self::moves().step(driving)
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         transaction::in_transaction(|| restore_pin(&self.pin, self.before.as_ref()))?;
         Self::moves().clean_up(driving)
     }

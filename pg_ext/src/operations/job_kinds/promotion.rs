@@ -1,10 +1,8 @@
 //! The steps that a failover and a planned switchover to replicas have in common.
 
-use std::time::Duration;
-
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::Relocation;
-use cluster::sharding::{Place, Replicated, after_loss};
+use cluster::sharding::{Place, Replicated, promotions_after_loss};
 use cluster::txn::Incarnation;
 use cluster::{NodeId, PartitionNumber};
 use pg::Report;
@@ -16,9 +14,7 @@ use crate::operations::moves::apply_promotion;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::schema_change::send;
-
-/// Timeout for connecting to a replica node before a promotion, and for its list of replicas.
-const REPLICA_SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::timeouts::REPLICA_SURVEY_TIMEOUT;
 
 /// A replica: colocation group, partition, and the node that has it.
 type Replica = (u64, u16, NodeId);
@@ -101,7 +97,10 @@ pub fn choose(source: NodeId, replicas: &[Replica]) -> Result<Vec<Relocation>, R
     let registry = registry()?;
     let active = registry.members().iter().filter(|member| member.is_active);
     let active: Vec<_> = active.map(|member| member.id).collect();
-    Ok(after_loss(&partitions_of(replicas)?, source, &active).into_iter().map(relocation).collect())
+    Ok(promotions_after_loss(&partitions_of(replicas)?, source, &active)
+        .into_iter()
+        .map(relocation)
+        .collect())
 }
 
 /// The promotion of a replica in the form that nodes send each other.

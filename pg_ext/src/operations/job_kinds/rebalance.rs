@@ -9,7 +9,7 @@ use cluster::rebalance::{Campaign, CampaignStep, PlannedMove};
 use pg::{Report, transaction, wait};
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::order::{key_of, moves_of};
 use crate::jobs::{self, log};
@@ -17,11 +17,7 @@ use crate::node::log_client::ask_log;
 use crate::operations::moves;
 use crate::partitions::lookup;
 use crate::settings;
-
-/// How long a rebalancing waits in one request for new entries of the metadata log.
-const REBALANCE_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before a rebalancing plans again after moves have failed.
-const REBALANCE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+use crate::timeouts::{REBALANCE_LOG_WAIT_TIMEOUT, REBALANCE_RETRY_INTERVAL};
 
 /// The job that moves partitions until their placement meets a goal.
 pub struct Rebalance(pub RebalanceGoal);
@@ -36,7 +32,7 @@ struct State {
 }
 
 impl Kind for Rebalance {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let State { mut began, mut campaign } = driving.state()?;
         if campaign.is_new() {
             began = log::now();
@@ -82,7 +78,7 @@ impl Kind for Rebalance {
         }
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let (_, metadata) = ask_log(LogIndex(0), Duration::ZERO)?;
         for job in moves_of(driving.job().id, metadata.jobs()) {
             log::change(JobCommand::Cancel { job: job.id, at: log::now() })?;

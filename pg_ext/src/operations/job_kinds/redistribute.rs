@@ -1,6 +1,6 @@
 //! Rebuilds a table with another distribution while it is in use.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::jobs::{Job, JobKind, JobStatus, Present, Redistribution};
 use cluster::redistribution::{ReplicaWait, is_close};
@@ -9,15 +9,14 @@ use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use crate::ddl::{ForeignKey, Online, watch_here};
-use crate::jobs::driver::{Driving, JOB_LOG_WAIT_TIMEOUT};
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
-use crate::jobs::{Tasking, is_transient};
+use crate::jobs::{RunningTask, is_transient};
 use crate::node::identity::my_identity;
+use crate::timeouts::{JOB_LOG_WAIT_TIMEOUT, REDISTRIBUTION_REPLICA_POLL_INTERVAL};
 
 const WATCH: &str = "watch";
 const COPY: &str = "copy";
-/// Interval at which a redistribution counts the missing replicas, unless the metadata log advances earlier.
-const REDISTRIBUTION_REPLICA_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The job that redistributes a table.
 pub struct Redistribute(pub Redistribution);
@@ -36,7 +35,7 @@ enum State {
 }
 
 impl Kind for Redistribute {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let job = driving.job().clone();
         let online = Online::of(&job, &self.0);
         let state = driving.state()?;
@@ -92,7 +91,7 @@ impl Kind for Redistribute {
         Ok(Next::Again)
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let job = driving.job().clone();
         let online = Online::of(&job, &self.0);
         transaction::in_transaction(|| online.take_back())?;
@@ -112,7 +111,7 @@ impl Kind for Redistribute {
         Ok(Next::Finished(message))
     }
 
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         match tasking.what.as_str() {
             WATCH => watch_here(tasking),
             COPY => transaction::in_transaction(|| Online::of(&tasking.job, &self.0).copy_here())
@@ -123,7 +122,7 @@ impl Kind for Redistribute {
 }
 
 /// Waits for the running jobs that build replicas of the tables, so that none is left half built.
-fn wait_for_replicas(driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
+fn wait_for_replicas(driving: &mut JobDriver, online: &Online<'_>) -> Result<(), Report> {
     let groups = transaction::in_transaction(|| online.groups())?;
     loop {
         let making = driving.metadata().jobs().all().find(|job| {
@@ -156,7 +155,7 @@ impl Redistribute {
     /// canceled.
     fn wait_until_in_sync(
         &self,
-        driving: &mut Driving,
+        driving: &mut JobDriver,
         online: &Online<'_>,
         is_switched: bool,
     ) -> Result<bool, Report> {
@@ -182,7 +181,7 @@ impl Redistribute {
     }
 
     /// Applies captured changes until few enough are left for the cutover.
-    fn catch_up(&self, driving: &mut Driving, online: &Online<'_>) -> Result<(), Report> {
+    fn catch_up(&self, driving: &mut JobDriver, online: &Online<'_>) -> Result<(), Report> {
         let mut before = None;
         loop {
             let began = Instant::now();

@@ -7,9 +7,9 @@ use cluster::jobs::JobId;
 use pg::Report;
 
 use super::indexes::{copy_of, drop_loose_index, leaf_indexes_of, leaves_of, loose_indexes_of};
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, LooseIndex, Next};
-use crate::jobs::{Tasking, top_level};
+use crate::jobs::{RunningTask, top_level};
 
 const REBUILD: &str = "rebuild";
 const DROP: &str = "drop";
@@ -25,7 +25,7 @@ pub struct Reindex {
 }
 
 impl Kind for Reindex {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.wait_for_older_jobs()?;
         driving.run_everywhere(REBUILD)?;
         let left_out = driving
@@ -34,7 +34,7 @@ impl Kind for Reindex {
         Ok(Next::Finished(Vec::from_iter(left_out).join("; ")))
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.run_everywhere(DROP)?;
         Ok(Next::Finished(String::new()))
     }
@@ -48,7 +48,7 @@ impl Kind for Reindex {
         Ok(loose_indexes_of(self.table)?.into_iter().filter(is_transient).collect())
     }
 
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         self.indexes_left(tasking.job.id)?.iter().try_for_each(drop_loose_index)?;
         match tasking.what.as_str() {
             REBUILD => self.rebuild(tasking),
@@ -59,7 +59,7 @@ impl Kind for Reindex {
 }
 
 impl Reindex {
-    fn rebuild(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn rebuild(&self, tasking: &RunningTask) -> Result<String, Report> {
         let statements: Vec<_> = match &self.index {
             None => leaves_of(self.table)?
                 .iter()

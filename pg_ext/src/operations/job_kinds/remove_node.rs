@@ -1,6 +1,6 @@
 //! Taking a node out of the cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::promotion::{choose, partitions_of, replicas_on};
 use crate::catalog::{queries, registry};
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::submit;
 use crate::node::identity::my_identity;
@@ -26,11 +26,7 @@ use crate::operations::moves::forget_pins_to;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 use crate::tables::replicated;
-
-/// Timeout for connecting to a node during a removal, and for its answer.
-const NODE_REMOVAL_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which the removal of a node checks whether it still has to wait, as for a failover.
-const NODE_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::timeouts::{NODE_REMOVAL_POLL_INTERVAL, NODE_REMOVAL_QUERY_TIMEOUT};
 
 /// The job that removes a node.
 pub struct RemoveNode {
@@ -52,7 +48,7 @@ enum State {
 }
 
 impl Kind for RemoveNode {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         match driving.state::<State>()? {
             State::Beginning => {
                 let record = driving.metadata().node(self.node).ok_or_else(|| self.unknown())?;
@@ -221,7 +217,7 @@ impl RemoveNode {
         if holds {
             check_empty(self.node, name)?;
             // Running writers of replicated tables must finish with the nodes that they began with.
-            replicated::hold_writers()?;
+            replicated::block_writers()?;
         }
         // Its vote goes first: a node without a record is ignored, and of two voters no majority would be left.
         log_client::ask(&Request::RemoveMember { node: self.node })?;

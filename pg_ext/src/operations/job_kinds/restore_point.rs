@@ -4,7 +4,7 @@ use pg::rows::Required;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::operations::restore_point;
 
@@ -12,7 +12,7 @@ use crate::operations::restore_point;
 pub struct CreateRestorePoint;
 
 impl Kind for CreateRestorePoint {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let name = transaction::in_transaction(|| {
             let name = Spi::get_one::<String>(
                 "SELECT pg_catalog.to_char(pg_catalog.clock_timestamp() AT TIME ZONE 'UTC', '\"shardman_\"YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"')",

@@ -1,6 +1,6 @@
 //! Planned switchover: promotes the replicas of a running node, which is much faster than moving its partitions.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::rebalance::MoveWork;
@@ -10,15 +10,13 @@ use pgrx::prelude::*;
 
 use super::promotion::{choose, finish, promote};
 use crate::catalog::registry;
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::operations::moves::{lock_partition, run_work};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
 use crate::settings;
-
-/// How long a planned switchover waits for replicas that are out of sync.
-const SWITCHOVER_REPLICA_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::timeouts::SWITCHOVER_REPLICA_SYNC_TIMEOUT;
 
 /// The job that switches a node's partitions over to their replicas.
 pub struct RelieveNode {
@@ -33,7 +31,7 @@ struct Left {
 }
 
 impl Kind for RelieveNode {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let node = self.node;
         if !driving.active_nodes().contains(&node) {
             return Err(Report::new(
@@ -66,7 +64,7 @@ impl Kind for RelieveNode {
     }
 }
 
-fn in_sync(driving: &Driving, node: NodeId) -> Vec<NodeId> {
+fn in_sync(driving: &JobDriver, node: NodeId) -> Vec<NodeId> {
     driving.metadata().in_sync_replica_nodes(node)
 }
 

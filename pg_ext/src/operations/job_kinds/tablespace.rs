@@ -7,9 +7,9 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::driver::Driving;
+use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
-use crate::jobs::{Tasking, top_level};
+use crate::jobs::{RunningTask, top_level};
 
 /// The placeholder for the node's id in a tablespace's location.
 pub const NODE: &str = "{rgid}";
@@ -38,7 +38,7 @@ enum State {
 }
 
 impl Kind for CreateTablespace {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         if driving.state::<State>()? == State::Checking {
             driving.run_on_members(CHECK)?;
             driving.save(&State::Creating)?;
@@ -48,14 +48,14 @@ impl Kind for CreateTablespace {
         Ok(Next::Finished(String::new()))
     }
 
-    fn clean_up(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         if driving.state::<State>()? == State::Creating {
             driving.run_everywhere(DROP)?;
         }
         Ok(Next::Finished(String::new()))
     }
 
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         let location = self.location_on(tasking.me);
         let found = location_of(&self.name)?;
         match tasking.what.as_str() {
@@ -106,12 +106,12 @@ pub struct DropTablespace {
 }
 
 impl Kind for DropTablespace {
-    fn step(&self, driving: &mut Driving) -> Result<Next, Report> {
+    fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.run_on_members(DROP)?;
         Ok(Next::Finished(String::new()))
     }
 
-    fn task(&self, tasking: &Tasking) -> Result<String, Report> {
+    fn task(&self, tasking: &RunningTask) -> Result<String, Report> {
         if tasking.what != DROP {
             return Err(tasking.unknown());
         }

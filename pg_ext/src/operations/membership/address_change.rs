@@ -1,6 +1,6 @@
 //! Changing a node's address, and accepting a restored server in its place.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState};
 use cluster::{LogIndex, NodeId};
@@ -14,13 +14,9 @@ use crate::node::address::Address;
 use crate::node::log_client::{self, propose};
 use crate::node::member_list;
 use crate::rpc::autonomous::AutonomousConnection;
-
-/// Timeout for connecting to a node's new address, and for the answer.
-const ADDRESS_CHANGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long `accept_node()` waits for the node to be marked down, receive the log and catch up.
-const ACCEPT_NODE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long `accept_node()` waits in one request for new entries of the metadata log.
-const ACCEPT_NODE_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::timeouts::{
+    ACCEPT_NODE_LOG_WAIT_TIMEOUT, ACCEPT_NODE_TIMEOUT, ADDRESS_CHANGE_CHECK_TIMEOUT,
+};
 
 /// Records a node's new address. Its server may run there already, or be started there later.
 pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {

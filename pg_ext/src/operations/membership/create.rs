@@ -1,7 +1,6 @@
 //! The first node of a cluster.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use cluster::metadata::{NodeRecord, NodeState};
 use cluster::{ClusterId, Credential, Identity, NodeId};
@@ -15,9 +14,7 @@ use crate::node::identity::{my_identity_if_any, system_identifier};
 use crate::node::role::{random_hex, set_credential};
 use crate::node::{log_client, member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
-
-/// Timeout for connecting to the address of a new cluster's first node, and for the answer.
-const CLUSTER_ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::timeouts::CLUSTER_ADDRESS_CHECK_TIMEOUT;
 
 /// The hint for a database whose encoding is not UTF8.
 pub const UNICODE_NEEDED: &str =

@@ -5,10 +5,11 @@ use pg::Report;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::registry;
-use crate::node::credential::{BOUND, credential};
+use crate::node::credential::credential;
 use crate::node::role::random_hex;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::lock_ddl;
+use crate::timeouts::CREDENTIAL_CHANGE_TIMEOUT;
 
 /// Generates a new credential and has all nodes adopt it in turn, without interrupting their work.
 pub fn change() -> Result<(), Report> {
@@ -17,7 +18,7 @@ pub fn change() -> Result<(), Report> {
     let registry = registry()?;
     let mut sessions = Vec::new();
     for member in registry.members() {
-        let session = AutonomousConnection::open_member_session_within(member, BOUND).map_err(|report| {
+        let session = AutonomousConnection::open_member_session_within(member, CREDENTIAL_CHANGE_TIMEOUT).map_err(|report| {
             let hint = "Call the function again when all nodes are up; a node that is lost for good is removed with shardman.rm_node().";
             Report::new(report.code, "the credential is changed on all nodes or on none")
                 .detail(format!("Node {} does not answer: {}.", member.id, report.message))

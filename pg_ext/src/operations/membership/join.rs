@@ -45,7 +45,7 @@ use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::dependencies::always;
 use crate::schema_change::{self, lock_ddl};
-use crate::tables::replicated::{self, Copying};
+use crate::tables::replicated::{self, InitialCopy};
 
 /// Brings the server reached by `connstr` in. Returns its id once it is active
 /// in the catalogues of every active node.
@@ -299,7 +299,7 @@ fn copy_schema(
     newcomer: NodeId,
     position: DdlPosition,
     others: &mut [(String, AutonomousConnection)],
-) -> Result<Copying, Report> {
+) -> Result<InitialCopy, Report> {
     let misses = |what: String| move |report| cannot_make(report, &what, newcomer);
     let belongings = ForNewcomer::find(|query| {
         others.iter_mut().map(|(_, session)| session.value(query)).collect()
@@ -328,7 +328,7 @@ fn copy_schema(
     }
     let registry = registry()?;
     // One snapshot: rows that refer to each other come together.
-    let mut copying = Copying::begin();
+    let mut copying = InitialCopy::begin();
     let copies = session.column("SELECT table_id FROM shardman.replicated_table")?;
     for table in replicated::parents_first()? {
         let owner = owner_name(table.rel);

@@ -9,9 +9,8 @@ use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_placement, ranges, registry};
 use crate::ha::replicas;
-use crate::jobs::log::unexpected_response;
 use crate::node::identity::my_identity;
-use crate::node::log_client::{self, ask_log};
+use crate::node::log_client::{self, ask_log, unexpected_answer};
 use crate::node::serving::note_outside;
 use crate::node::{credential, session_kind};
 
@@ -36,7 +35,7 @@ pub fn leave_cluster() -> Result<(), Report> {
 
 fn is_removed(node: NodeId) -> Result<bool, Report> {
     let Response::Status(status) = log_client::ask(&Request::Status)? else {
-        return Err(unexpected_response());
+        return Err(unexpected_answer());
     };
     // Either the other nodes refuse this server, or its own copy of the log has the removal.
     let is_refused = matches!(&status.state, RaftState::Fenced(_));

@@ -25,10 +25,8 @@ use crate::node::{incarnation, log_client, serving};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change;
 use crate::tables::sequence::bounds_of;
+use crate::timeouts::RESTORE_QUERY_TIMEOUT;
 use crate::txn::sync_commit::wait;
-
-/// Timeout for connecting to a server in `restore_cluster()`, and for each of its answers.
-const RESTORE_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The file that names the new cluster and the other nodes, from before it is founded until they have joined.
 const UNFINISHED: &str = "unfinished_restore";

@@ -9,8 +9,8 @@ use raft::{RaftState, RaftStatus, Request, Response};
 
 use super::{address_change, create, credential_change, join, leave, restore};
 use crate::catalog::queries;
-use crate::jobs::log::unexpected_response;
 use crate::node::identity::{my_identity, my_identity_if_any};
+use crate::node::log_client::unexpected_answer;
 use crate::node::secrets::hide_statement;
 use crate::node::session_kind::is_node_session;
 use crate::node::{credential, description, log_client};
@@ -137,7 +137,7 @@ fn describe_server() -> String {
 fn raft_status_json() -> String {
     match log_client::ask(&Request::Status).or_raise() {
         Response::Status(status) => as_json(status),
-        _ => unexpected_response().raise(),
+        _ => unexpected_answer().raise(),
     }
 }
 
@@ -209,7 +209,7 @@ fn raft_rpc(frame: Vec<u8>) -> Vec<u8> {
     }
     match log_client::ask(&Request::Rpc(frame)).or_raise() {
         Response::Rpc(answer) => answer,
-        _ => unexpected_response().raise(),
+        _ => unexpected_answer().raise(),
     }
 }
 

@@ -13,7 +13,8 @@ use pgrx::prelude::*;
 
 use super::destination::{MATCHES_KEY, key, terminate_writers};
 use crate::catalog::ActingAs;
-use crate::partitions::lookup::{Leaf, find, leaves, owner_of};
+use crate::catalog::relation::find_by_name;
+use crate::partitions::lookup::{Leaf, leaves, owner_of};
 use crate::transfer::{execute, mark_generated, set_apply_settings};
 
 /// A round reads this many changes, and the rest of the transaction that exceeds the number.
@@ -25,7 +26,7 @@ pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Repo
     let (snapshot, applied) = {
         let _acting = ActingAs::owner_of_the_catalogs();
         for leaf in &leaves {
-            if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
+            if let Some(table) = find_by_name(MOVING_SCHEMA, &leaf.name) {
                 terminate_writers(table)?;
             }
         }

@@ -1,5 +1,4 @@
 //! The initial copy: the source's COPY TO STDOUT feeds a local COPY FROM, throttled on request.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::ffi::{c_int, c_void};
@@ -15,8 +14,9 @@ use pgrx::prelude::*;
 
 use super::destination::{MATCHES_KEY, key, lock_row, terminate_writers};
 use crate::catalog::ActingAs;
-use crate::partitions::lookup::{Leaf, find, leaves, owner_of};
-use crate::transfer::{self, Pace, with_base_types};
+use crate::catalog::relation::find_by_name;
+use crate::partitions::lookup::{Leaf, leaves, owner_of};
+use crate::transfer::{self, Throttle, with_base_types};
 
 /// What COPY FROM reads.
 struct Input {
@@ -24,7 +24,7 @@ struct Input {
     /// The received bytes, of which the first `taken` have been consumed.
     data: Vec<u8>,
     taken: usize,
-    pace: Pace,
+    pace: Throttle,
 }
 
 thread_local! {
@@ -39,7 +39,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     {
         let _acting = ActingAs::owner_of_the_catalogs();
         for leaf in &leaves {
-            let table = find(MOVING_SCHEMA, &leaf.name).ok_or_else(|| gone(leaf))?;
+            let table = find_by_name(MOVING_SCHEMA, &leaf.name).ok_or_else(|| gone(leaf))?;
             terminate_writers(table)?;
             Spi::run(&format!(
                 "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE",
@@ -61,7 +61,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     transfer::set_apply_settings(MOVING_SCHEMA, &leaves, true)?;
     Spi::run("SET CONSTRAINTS ALL DEFERRED")?;
     Spi::run("SET LOCAL synchronous_commit = on")?;
-    let mut pace = Pace::begin();
+    let mut pace = Throttle::begin();
     let mut rows = 0;
     for (leaf, table) in leaves.iter().zip(tables) {
         rows += copy_leaf(leaf, table, &source, &mut pace)?;
@@ -83,7 +83,7 @@ fn copy_leaf(
     leaf: &Leaf,
     table: pg_sys::Oid,
     source: &Remote,
-    pace: &mut Pace,
+    pace: &mut Throttle,
 ) -> Result<u64, Report> {
     let (columns, from) = {
         let _acting = ActingAs::owner_of_the_catalogs();
@@ -126,6 +126,7 @@ impl Drop for Leftover {
 }
 
 /// COPY FROM, without PostgreSQL's check of privileges on leaves, which nobody has.
+#[allow(unsafe_code)]
 fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
     const LOCK: c_int = pg_sys::RowExclusiveLock as c_int;
     // SAFETY: the calls follow the order of PostgreSQL's COPY; the list holds String nodes of palloc'd names.
@@ -163,6 +164,7 @@ fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
 
 /// PostgreSQL's COPY asks for at least `least` bytes, and for no more than `most`; fewer
 /// mean the end.
+#[allow(unsafe_code)]
 #[pg_guard]
 unsafe extern "C-unwind" fn next_bytes(into: *mut c_void, least: c_int, most: c_int) -> c_int {
     // The input is taken out rather than borrowed, since the waits below may raise an error.

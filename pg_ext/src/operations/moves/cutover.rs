@@ -3,7 +3,6 @@
 //! In the cutover the partition's table and its foreign table change places on the source and the destination, and the
 //! shard map changes on all nodes. A concurrent statement waits, or finds no table of that name and has to be retried.
 //! No statement finds an empty table.
-#![allow(unsafe_code)]
 
 use cluster::NodeId;
 use cluster::ddl::DroppedReplicas;
@@ -15,14 +14,15 @@ use pgrx::prelude::*;
 
 use super::destination::{MATCHES_KEY, key};
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, move_partition, queries, ranges};
 use crate::ddl::common::range_limits;
-use crate::ddl::enforce_from_now_on;
+use crate::ddl::enforce_without_validation;
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
 use crate::node::log_client::confirmed_metadata;
 use crate::partitions::flip::Flip;
-use crate::partitions::lookup::{Leaf, find, leaves, lock_all, owner_of, role_name};
+use crate::partitions::lookup::{Leaf, leaves, lock_all, owner_of, role_name};
 use crate::partitions::row_triggers::RowTriggers;
 use crate::schema_change;
 use crate::transfer::{Bound, rename_array_type, rename_taken_indexes};
@@ -45,6 +45,7 @@ pub fn apply(command: &MoveCommand) -> Result<(), Report> {
 }
 
 /// This node's part in the promotion of a replica: a cutover to the replica's tables on the destination.
+#[allow(unsafe_code)]
 pub fn apply_promotion(relocation: &Relocation) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
@@ -148,7 +149,7 @@ fn cut_over(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Rep
     } else if me == relocation.destination {
         leaves.iter().try_for_each(|leaf| make_local(leaf, copies))?;
         let partition = relocation.partition.0;
-        leaves.iter().try_for_each(|leaf| enforce_from_now_on(leaf.parent, partition))?;
+        leaves.iter().try_for_each(|leaf| enforce_without_validation(leaf.parent, partition))?;
     } else {
         // Invalidate the plans that name the partition's former node.
         for leaf in leaves {
@@ -195,7 +196,7 @@ fn create_foreign_table(leaf: &Leaf, bound: &str) -> Result<(), Report> {
 
 /// Replaces a remote partition with its copy in the schema `copies`.
 pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
-    let Some(oid) = find(copies, &leaf.name) else {
+    let Some(oid) = find_by_name(copies, &leaf.name) else {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("the copy of partition {} is gone", leaf.name),
@@ -209,7 +210,7 @@ pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
         leaf.within(REMOTE_SCHEMA),
         drop_behaviour(copies)
     ))?;
-    if find(copies, &leaf.finder()).is_some() {
+    if find_by_name(copies, &leaf.finder()).is_some() {
         Spi::run(&format!("DROP INDEX {copies}.{}", leaf.finder()))?;
     }
     rename_taken_indexes(oid)?;

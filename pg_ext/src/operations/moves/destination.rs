@@ -13,8 +13,9 @@ use pgrx::prelude::*;
 use super::leftovers::Place;
 use crate::catalog::ActingAs;
 use crate::catalog::printed::as_printed;
+use crate::catalog::relation::find_by_name;
 use crate::ha::replicas::is_held;
-use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
+use crate::partitions::lookup::{Leaf, leaves, leaves_of};
 use crate::transfer::{create_lookup_index, has_key, index_name, make_like_parent};
 
 /// The key of a move in `shardman.move`.
@@ -48,7 +49,8 @@ pub fn lock_row(relocation: &Relocation) -> Result<(), Report> {
 pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let leaves = leaves(relocation)?;
-    let present = leaves.iter().filter(|leaf| find(MOVING_SCHEMA, &leaf.name).is_some()).count();
+    let present =
+        leaves.iter().filter(|leaf| find_by_name(MOVING_SCHEMA, &leaf.name).is_some()).count();
     // Made in one transaction: all or none, unless somebody dropped one.
     let has_leaves = present > 0;
     let is_whole = present == leaves.len();
@@ -108,7 +110,7 @@ pub fn make_indexes(
         for index in indexes {
             in_tablespace(index.tablespace.as_deref(), || as_printed(|| make_index(&leaf, index)))?;
         }
-        if find(MOVING_SCHEMA, &leaf.name).map(has_key).transpose()? == Some(false) {
+        if find_by_name(MOVING_SCHEMA, &leaf.name).map(has_key).transpose()? == Some(false) {
             create_lookup_index(&leaf, MOVING_SCHEMA)?;
         }
         Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
@@ -172,7 +174,7 @@ pub fn discard(place: Place) -> Result<(), Report> {
 
 fn drop_copies((group, partition): Place) -> Result<(), Report> {
     for leaf in leaves_of(group, partition)? {
-        if let Some(table) = find(MOVING_SCHEMA, &leaf.name) {
+        if let Some(table) = find_by_name(MOVING_SCHEMA, &leaf.name) {
             terminate_writers(table)?;
             Spi::run(&format!("DROP TABLE {}", leaf.within(MOVING_SCHEMA)))?;
         }

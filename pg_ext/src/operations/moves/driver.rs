@@ -2,7 +2,7 @@
 //! transaction while it waits for others, and knows nothing that it could not
 //! find out again.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
@@ -18,33 +18,30 @@ use pgrx::spi::quote_literal;
 use serde::de::DeserializeOwned;
 
 use super::cutover;
+use super::cutover_timer::CutoverTimer;
 use super::destination::{MATCHES_KEY, key};
-use super::pause::CutoverTimer;
 use crate::catalog::{Member, forget_registry, registry, replica_levels};
-use crate::ddl::common::in_use::{group_is_gone, has_gone_on};
+use crate::ddl::common::in_use::{group_is_gone, promoted_elsewhere};
 use crate::node::identity::my_identity;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
+use crate::timeouts::{
+    BLOCKED_CUTOVER_RETRY_INTERVAL, CUTOVER_RETRY_INTERVAL, MOVE_CATCH_UP_INTERVAL,
+    MOVE_FINAL_CATCH_UP_TIMEOUT,
+};
 
 /// The cutover is tried when no more WAL than this is unread.
 const FEW_BYTES: u64 = 256 * 1024;
 /// Just before the cutover, up to [`LAST_ROUNDS`] rounds run until one has no more changes than this.
 const FEW_CHANGES: u64 = 50;
 const LAST_ROUNDS: u32 = 10;
-/// How long a move or replica build may apply its last changes while the partition is locked.
-const MOVE_FINAL_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay between two catch-up rounds of a move that finds no changes, or waits for locks.
-const MOVE_CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay before the cutover of a move is retried after a transient error.
-const CUTOVER_RETRY_INTERVAL: Duration = Duration::from_millis(700);
+
 /// The lock timeout of the first cutover attempt. It doubles with each attempt, up to `shardman.move_lock_timeout`.
 /// Statements that write to remote partitions access the parent on that node, so two of them, begun on the source and
 /// on the destination, may deadlock with the cutover. Only giving up helps then, the sooner the better.
 const FIRST_LOCK_TIMEOUT_MS: u32 = 25;
-/// Interval at which the cutover of a move is attempted although a long transaction holds a lock on its tables.
-const BLOCKED_CUTOVER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A move under way.
 pub struct Driver<'a> {
@@ -171,7 +168,7 @@ impl<'a> Driver<'a> {
             if relocation.stays { destination.is_held } else { at == relocation.destination };
         // Before the registration, which checks the place, this node may not have heard of the last move.
         if is_registered && !is_there && at != relocation.source {
-            return Err(has_gone_on(at));
+            return Err(promoted_elsewhere(at));
         }
         Ok(Observed { is_registered, is_there, source, destination })
     }
@@ -407,7 +404,7 @@ pub fn lock_partition(relocation: Relocation, timeout_ms: u32) -> Result<(), Rep
     let (me, lock) = (my_identity()?.node_id, MoveCommand::Lock { relocation, timeout_ms });
     [relocation.destination, relocation.source].into_iter().try_for_each(|node| match node == me {
         true => cutover::apply(&lock),
-        false => peers::tell(&[node], &NodeCommand::Move(lock.clone())),
+        false => peers::send_command(&[node], &NodeCommand::Move(lock.clone())),
     })
 }
 

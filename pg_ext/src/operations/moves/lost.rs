@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 use super::cutover::make_local;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, move_partition, registry};
-use crate::ddl::enforce_from_now_on;
+use crate::ddl::enforce_without_validation;
 use crate::node::identity::my_identity;
 use crate::partitions::lookup::leaves;
 use crate::schema_change::{lock_ddl, send};
@@ -48,7 +48,7 @@ fn recreate_all(rel: pg_sys::Oid) -> Result<i32, Report> {
     }
     for table in tables.iter().filter(|table| table.group_id == group) {
         rebuild_keys(table.rel)?;
-        if references::concern(table.rel)? {
+        if references::has_cross_node_key(table.rel)? {
             warning!(
                 "table {} has a foreign key between nodes, whose rows may have lost what they reference: run shardman.verify()",
                 printed_name(table.rel)
@@ -125,7 +125,7 @@ pub fn recreate_partition(relocation: &Relocation) -> Result<(), Report> {
             make_local(leaf, MOVING_SCHEMA)?;
         }
         let partition = relocation.partition.0;
-        leaves.iter().try_for_each(|leaf| enforce_from_now_on(leaf.parent, partition))?;
+        leaves.iter().try_for_each(|leaf| enforce_without_validation(leaf.parent, partition))?;
     }
     move_partition(relocation)
 }

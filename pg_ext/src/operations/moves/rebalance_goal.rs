@@ -1,7 +1,7 @@
 //! Plans the moves that reach the goal of a rebalancing.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::jobs::RebalanceGoal;
 use cluster::rebalance::{Balance, Group, PlannedMove, owed_to_pins, plan_around};
@@ -14,12 +14,8 @@ use serde::Deserialize;
 use super::pins::check_nothing_is_pinned;
 use crate::catalog::{self, Registry, queries, registry};
 use crate::ddl::common::placement::pins;
+use crate::timeouts::{SHARD_MAP_AGREEMENT_POLL_INTERVAL, SHARD_MAP_AGREEMENT_TIMEOUT};
 use crate::txn::deadlock::Observers;
-
-/// How long the planning of a rebalancing waits for all nodes to have the same shard map.
-const SHARD_MAP_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval of the checks whether all nodes have the same shard map.
-const SHARD_MAP_AGREEMENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node's answer to `shardman.local_part_sizes()`.
 #[derive(Deserialize)]

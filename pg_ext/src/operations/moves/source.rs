@@ -1,6 +1,5 @@
 //! The source's part of a move: a publication of the leaves, a slot that keeps
 //! the changes, and what the leaves look like.
-#![allow(unsafe_code)]
 
 use cluster::environment::SEARCH_PATH;
 use cluster::rebalance::{
@@ -12,10 +11,11 @@ use pg::{OrRaise, Report, compat, rows};
 use pgrx::prelude::*;
 
 use super::leftovers::Place;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries};
 use crate::ddl::common::in_use::group_is_gone;
 use crate::ha::replicas::replica_nodes_of;
-use crate::partitions::lookup::{Leaf, find, leaves, leaves_of};
+use crate::partitions::lookup::{Leaf, leaves, leaves_of};
 use crate::settings;
 use crate::transfer::{
     create_slot, drop_slot, ensure_replica_identity, has_generated, lock_leftovers,
@@ -151,6 +151,7 @@ fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
 
 /// Forces what was committed before to disk, where the slot finds it, and
 /// returns the position of its end.
+#[allow(unsafe_code)]
 fn flush() -> Result<Lsn, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let lsn = Spi::get_one::<String>(
@@ -174,6 +175,7 @@ fn move_forward(slot: &str, applied: &str) -> String {
     forward(slot, applied).or_raise().to_string()
 }
 
+#[allow(unsafe_code)]
 fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     Spi::run_with_args(
@@ -203,8 +205,8 @@ pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
             &[leaf.oid.into()],
         )?;
         // The streams of replicas need the same replica identity.
-        let is_free =
-            find(LEAF_SCHEMA, &leaf.name).is_some() && replica_nodes_of(&leaf.name)?.is_empty();
+        let is_free = find_by_name(LEAF_SCHEMA, &leaf.name).is_some()
+            && replica_nodes_of(&leaf.name)?.is_empty();
         if is_full == Some(true) && is_free {
             set_replica_identity(leaf.oid, "DEFAULT")?;
         }

@@ -8,7 +8,7 @@ use pgrx::prelude::*;
 use super::pins::check_nothing_is_pinned;
 use super::rebalance_goal::{named_group, nodes_that_stay, plan_moves};
 use crate::catalog::registry;
-use crate::ddl::common::placement::check_place;
+use crate::ddl::common::placement::check_pins;
 use crate::jobs;
 use crate::node::log_client::ask_log;
 use crate::partitions::lookup::{part_name, partition_of};
@@ -42,7 +42,7 @@ fn submit_move(part_name: &str, destination: i32, source: Option<i32>) -> Result
             format!("partition \"{part_name}\" is on node {at} already"),
         ));
     }
-    check_place(group, partition, destination)?;
+    check_pins(group, partition, destination)?;
     let id = jobs::submit(JobKind::MovePartition {
         part_name: part_name.to_owned(),
         group,

@@ -19,12 +19,10 @@ use crate::catalog::{ActingAs, registry};
 use crate::ddl::rows_here;
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
-use crate::schema_change::table_locks::tentatively;
+use crate::schema_change::table_locks::in_subtransaction;
 use crate::tables::replicated;
+use crate::timeouts::VERIFICATION_APPLY_TIMEOUT;
 use crate::txn::in_doubt;
-
-/// How long verification waits for a replica to apply the changes that it has received.
-const VERIFICATION_APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What queries need besides the fixed environment.
 const SETTINGS: [environment::Setting; 3] = [
@@ -115,7 +113,7 @@ impl Nodes {
         // The first attempt is made without a pause.
         attempts.next_attempt();
         loop {
-            let done = tentatively(|| self.paced(|| query_here(role, statement, true)));
+            let done = in_subtransaction(|| self.paced(|| query_here(role, statement, true)));
             match (done, attempts.next_attempt()) {
                 (Err(report), Some(next))
                     if report.code == PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE =>

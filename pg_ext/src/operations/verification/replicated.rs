@@ -8,7 +8,7 @@ use pgrx::prelude::*;
 use crate::catalog::ReplicatedTable;
 use crate::schema_change;
 use crate::tables::replicated::compare::{
-    BATCH_BYTES, bytes_of, each_row, others, parts, replicated, rows_here, rows_there,
+    BATCH_BYTES, bytes_of, each_row, local_rows, others, parts, remote_rows, replicated,
 };
 use crate::tables::replicated::referrers::refuse_actions_of_repair;
 use crate::tables::replicated::ship::Outgoing;
@@ -38,11 +38,11 @@ fn with_latest_copies<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, 
 fn check(rel: pg_sys::Oid) -> Result<Vec<(NodeId, String, String)>, Report> {
     let table = replicated(rel)?;
     hold(table)?;
-    let here = rows_here(table)?;
+    let here = local_rows(table)?;
     let has_key = Key::of_table(rel).index.is_some();
     let mut found = Vec::new();
     for node in others()? {
-        let there = rows_there(node, table)?;
+        let there = remote_rows(node, table)?;
         for (image, (key, hash)) in &here {
             match there.get(image) {
                 None => found.push((node, key.clone(), "the row is missing there".to_owned())),
@@ -77,10 +77,10 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
     let table = replicated(rel)?;
     hold(table)?;
     schema_change::note_other_work();
-    let here = rows_here(table)?;
+    let here = local_rows(table)?;
     let mut changed = 0;
     for node in others()? {
-        let there = rows_there(node, table)?;
+        let there = remote_rows(node, table)?;
         let gone: Vec<_> = there.keys().filter(|image| !here.contains_key(*image)).collect();
         if !gone.is_empty() {
             refuse_actions_of_repair(rel, node)?;
@@ -129,7 +129,7 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
 /// Keeps writers off until the transaction ends. A read-only transaction cannot do so for a table with a log.
 fn hold(table: ReplicatedTable) -> Result<(), Report> {
     if let Some(log) = table.log.filter(|_| !transaction::is_read_only()) {
-        row_log::hold_still(table, log)?;
+        row_log::quiesce(table, log)?;
     }
     lock_table(table.table_id)
 }

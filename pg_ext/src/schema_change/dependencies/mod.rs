@@ -3,7 +3,6 @@
 //!
 //! PostgreSQL's own dependencies say which they are, and their definitions are read back from the catalogues. A node
 //! that joins gets them before its tables, and afterwards what else all nodes have.
-#![allow(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -18,7 +17,7 @@ use pgrx::prelude::*;
 use super::send;
 use crate::catalog::grantors::{self, run_attachment};
 use crate::catalog::objects::{
-    addresses, query_json_array, relation_address, with_names_of_the_system,
+    addresses, query_json_array, relation_address, with_portable_printing,
 };
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::printed::as_printed;
@@ -53,14 +52,14 @@ pub fn needed_for(command: &NodeCommand) -> Result<Vec<NeededObject>, Report> {
 }
 
 fn needed_by_relation(rel: pg_sys::Oid) -> Result<Vec<NeededObject>, Report> {
-    with_names_of_the_system(|| needed_by(&[relation_address(rel)]))
+    with_portable_printing(|| needed_by(&[relation_address(rel)]))
 }
 
 /// The OID of `pg_default_acl`, which the bindings lack.
 pub const DEFAULT_PRIVILEGES: u32 = 826;
 
 /// Creates a table's current dependencies on the other nodes. The caller holds the DDL lock.
-pub fn bring_along(table: pg_sys::Oid) -> Result<(), Report> {
+pub fn send_dependencies(table: pg_sys::Oid) -> Result<(), Report> {
     bring_objects(&BTreeSet::from([relation_address(table)]))
 }
 
@@ -69,13 +68,13 @@ pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
     if wanted.is_empty() {
         return Ok(());
     }
-    let objects = with_names_of_the_system(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
+    let objects = with_portable_printing(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
     provide_elsewhere(objects)
 }
 
 /// Creates on the other nodes the dependencies of an object that has changed here and is about to change there.
 pub fn bring_needs_of(changed: ObjectAddress) -> Result<(), Report> {
-    provide_elsewhere(with_names_of_the_system(|| needed_besides(&[changed], Some(changed)))?)
+    provide_elsewhere(with_portable_printing(|| needed_besides(&[changed], Some(changed)))?)
 }
 
 /// Has the other nodes create those of `objects` that they lack.
@@ -90,7 +89,7 @@ pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
 pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
     let address = (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
     lock_definition(address);
-    let objects = with_names_of_the_system(|| {
+    let objects = with_portable_printing(|| {
         Ok([describe(&BTreeSet::from([address]), &[])?, aligning_steps(&[address])?].concat())
     })?;
     provide_elsewhere(objects)
@@ -98,7 +97,7 @@ pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
 
 /// Creates a schema's objects other than tables and sequences, with their dependencies, on the nodes that lack them.
 pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
-    let objects = with_names_of_the_system(|| {
+    let objects = with_portable_printing(|| {
         let own: Vec<ObjectAddress> =
             query_json_array(include_str!("in_schema.sql"), &[schema.into()])?;
         if own.is_empty() {
@@ -190,6 +189,7 @@ pub fn read_needs(objects: &[ObjectAddress]) -> Result<Vec<Need>, Report> {
 }
 
 /// What depends on a temporary object is dropped with it at the end of the session, on this node alone.
+#[allow(unsafe_code)]
 fn refuse_temporary(needs: &[Need]) -> Result<(), Report> {
     let Some(need) = needs.iter().find(|need| need.4 == TEMPORARY) else { return Ok(()) };
     let address =
@@ -264,6 +264,7 @@ pub fn pairs(needs: &[Need]) -> Vec<(ObjectAddress, ObjectAddress)> {
 
 /// Locks an object and its privileges against local changes until this transaction ends. Waits for a transaction that
 /// is making one.
+#[allow(unsafe_code)]
 fn lock_definition((catalog, id): ObjectAddress) {
     let lock = pg_sys::AccessShareLock as i32;
     let (class, shared, part) = rights_tag((catalog, id));
@@ -284,13 +285,14 @@ pub fn rights_tag((catalog, id): ObjectAddress) -> (pg_sys::Oid, pg_sys::Oid, u1
 /// decided the change: then the local one is renamed.
 pub fn provide(objects: &[NeededObject], is_decided: bool) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
-    with_names_of_the_system(|| {
+    with_portable_printing(|| {
         // A body may name what comes later.
         set_setting("check_function_bodies", "off")?;
         objects.iter().try_for_each(|object| create_if_missing(object, is_decided))
     })
 }
 
+#[allow(unsafe_code)]
 fn create_if_missing(object: &NeededObject, is_decided: bool) -> Result<(), Report> {
     let mut found = find(object)?;
     if let (Some(catalog), Some(id)) = (object.catalog, found) {

@@ -1,5 +1,4 @@
 //! Caches of catalogue lookups, valid until the definition of any table changes.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -15,11 +14,13 @@ thread_local! {
 }
 
 /// Registers the invalidation callback; called once, at load.
+#[allow(unsafe_code)]
 pub fn init() {
     // SAFETY: a plain function that only counts.
     unsafe { pg_sys::CacheRegisterRelcacheCallback(Some(count_invalidation), Datum::from(0usize)) };
 }
 
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn count_invalidation(_argument: Datum, _relation: Oid) {
     CHANGES.set(CHANGES.get().wrapping_add(1));
 }

@@ -1,5 +1,4 @@
 //! Creates the triggers that enforce a foreign key, and replaces them when they are out of date.
-#![allow(unsafe_code)]
 
 use std::ffi::CString;
 
@@ -31,7 +30,7 @@ struct WantedTrigger {
 }
 
 /// Creates or updates our triggers for a constraint. PostgreSQL's own triggers have been removed.
-pub fn keep(constraint: Oid) -> Result<(), Report> {
+pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
     let is_possible = queries::look_up::<bool>(
         "SELECT pg_catalog.to_regproc('shardman.keep_reference') IS NOT NULL",
         &[],
@@ -64,6 +63,7 @@ pub fn keep(constraint: Oid) -> Result<(), Report> {
 }
 
 /// PostgreSQL forgets the pending events of a trigger that is dropped, so their rows would never be checked.
+#[allow(unsafe_code)]
 fn refuse_if_pending(constraint: Oid, due: &WantedTrigger) -> Result<(), Report> {
     // SAFETY: reads the transaction's queue of events.
     if !unsafe { pg_sys::AfterTriggerPendingOnRel(due.rel) } {
@@ -83,7 +83,7 @@ fn refuse_if_pending(constraint: Oid, due: &WantedTrigger) -> Result<(), Report>
 }
 
 /// Whether a table is at either end of a foreign key that our triggers enforce.
-pub fn concern(rel: Oid) -> Result<bool, Report> {
+pub fn has_cross_node_key(rel: Oid) -> Result<bool, Report> {
     let found = queries::look_up::<bool>(
         "SELECT true FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1
            AND tgfoid::pg_catalog.oid OPERATOR(pg_catalog.=) ANY (ARRAY[pg_catalog.to_regproc('shardman.keep_reference'),
@@ -114,6 +114,7 @@ fn read_wanted(rows: &[TextRow]) -> Result<Vec<WantedTrigger>, Report> {
 
 /// Creates an internal trigger, which no tool shows or dumps. Unlike PostgreSQL's own, it can be dropped with its table
 /// while the constraint remains.
+#[allow(unsafe_code)]
 fn create(constraint: Oid, due: &WantedTrigger) {
     let function = if due.is_referencing { c"keep_reference" } else { c"keep_referenced" };
     let c_string = |name: &String| CString::new(name.as_str()).unwrap_or_default();
@@ -158,13 +159,13 @@ fn create(constraint: Oid, due: &WantedTrigger) {
 }
 
 /// Gives the partitions of a table that have come to this node the triggers that they lack.
-pub fn align(rel: Oid) -> Result<(), Report> {
-    enforced_constraints(Some(rel))?.into_iter().try_for_each(keep)
+pub fn update_triggers(rel: Oid) -> Result<(), Report> {
+    enforced_constraints(Some(rel))?.into_iter().try_for_each(create_triggers)
 }
 
 /// Updates the triggers of all tables, after a statement that may have changed constraints or triggers.
-pub fn align_all() -> Result<(), Report> {
-    enforced_constraints(None)?.into_iter().try_for_each(keep)
+pub fn update_all_triggers() -> Result<(), Report> {
+    enforced_constraints(None)?.into_iter().try_for_each(create_triggers)
 }
 
 /// The constraints that our triggers enforce: those of one table, or all.

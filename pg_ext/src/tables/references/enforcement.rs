@@ -47,7 +47,7 @@ pub fn is_acting() -> bool {
 
 /// Enforces foreign keys for the changes of the ending statement, and for those that their actions cause. As in
 /// PostgreSQL, all actions run before anything is checked.
-pub fn settle() -> Result<(), Report> {
+pub fn enforce_pending() -> Result<(), Report> {
     if is_acting() {
         return Ok(());
     }

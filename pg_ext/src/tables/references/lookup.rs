@@ -1,5 +1,4 @@
 //! Searches the rows of all nodes for keys, with one request to each node that may have some.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
@@ -180,6 +179,7 @@ impl Lookup {
     }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_look_for_keys_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -188,6 +188,7 @@ pub extern "C-unwind" fn pg_finfo_look_for_keys_wrapper() -> &'static pg_sys::Pg
 }
 
 /// `shardman.look_for_keys(question)`: the indexes of the keys that exist on this node.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn look_for_keys_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
@@ -242,6 +243,7 @@ fn search_locally(request: &Request) -> Result<Vec<usize>, Report> {
     Ok(found.into_iter().collect())
 }
 
+#[allow(unsafe_code)]
 fn search_partition(
     part: &Part,
     foreign_key: &ForeignKey,
@@ -286,6 +288,7 @@ fn search_partition(
 }
 
 /// Runs code that reads [`Values`] back. Under `array_nulls = off` it would take a null element for a string.
+#[allow(unsafe_code)]
 pub fn reading_values<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: reads a variable of the backend.
     let settings: &[_] = if unsafe { pg_sys::Array_nulls } { &[] } else { &[ARRAY_NULLS] };
@@ -295,6 +298,7 @@ pub fn reading_values<R>(work: impl FnOnce() -> R) -> R {
 /// The ordinal numbers that a statement has found, from 0.
 ///
 /// SAFETY: SPI has rows of one bigint.
+#[allow(unsafe_code)]
 unsafe fn places() -> Vec<usize> {
     // SAFETY: SPI's table has `numvals` rows of one bigint.
     unsafe {

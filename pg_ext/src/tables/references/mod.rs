@@ -26,12 +26,12 @@ mod violation;
 
 use crate::txn::statement_snapshot;
 
-pub use create::{align, align_all, concern, keep};
-pub use enforcement::{is_acting, settle};
-pub use pending::{are_noted, at_subtransaction, at_transaction, leave_to_statement};
-pub use scope::{keep_lost, key_against_moves, key_with_action_on, stays_on_a_node};
+pub use create::{create_triggers, has_cross_node_key, update_all_triggers, update_triggers};
+pub use enforcement::{enforce_pending, is_acting};
+pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
+pub use scope::{key_against_moves, key_with_action_on, restore_triggers, stays_on_a_node};
 pub use validation::check_new;
-pub use violation::name_the_violated;
+pub use violation::add_violation_fields;
 
 /// Registers what foreign keys need; once, at load.
 pub fn init() {

@@ -1,5 +1,4 @@
 //! The row changes for which foreign keys have yet to be enforced.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -11,7 +10,7 @@ use pg::transaction;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::canonical::Canonical;
-use super::enforcement::settle;
+use super::enforcement::enforce_pending;
 use super::histories::{Histories, Outcome};
 use super::key::{Action, ForeignKey};
 use super::lookup::{Values, without_nulls};
@@ -213,7 +212,7 @@ pub fn leave_to_statement() {
 
 /// Whether the ending statement has pending changes. Those of statements further out wait for their end, also while
 /// their unique keys are written.
-pub fn are_noted() -> bool {
+pub fn has_pending_changes() -> bool {
     PENDING.with_borrow(|pending| pending.iter().any(is_due)) && !unique::is_writing()
 }
 
@@ -240,17 +239,18 @@ pub fn take() -> Vec<Batch> {
 }
 
 /// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
     use XactEvent::{
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,
     };
-    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && are_noted() {
+    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && has_pending_changes() {
         // SAFETY: an error ends the transaction here, and with it the snapshot; no statement runs that has one.
         unsafe {
             pg::callback(|| {
                 pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
-                settle()?;
+                enforce_pending()?;
                 pg_sys::PopActiveSnapshot();
                 Ok(())
             })
@@ -262,6 +262,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: SubXactEvent::Type,
     mine: SubTransactionId,

@@ -7,7 +7,7 @@ use pg::rows::parse_all;
 use pgrx::prelude::*;
 
 use super::cache::{Cache, get_or_load};
-use super::create::keep;
+use super::create::create_triggers;
 use super::key::PG_CONSTRAINT;
 use crate::catalog::distribution_key::key_columns;
 use crate::catalog::{queries, registry};
@@ -81,7 +81,7 @@ fn first_key(rel: pg_sys::Oid, query: &'static str) -> Result<Option<String>, Re
 
 /// Restores the internal triggers that `pg_upgrade` loses when it recreates the constraints. they are internal ones,
 /// and it makes constraints again. To be called before this node serves.
-pub fn keep_lost() -> Result<(), Report> {
+pub fn restore_triggers() -> Result<(), Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
         "SELECT k.oid, k.conrelid, k.confrelid FROM pg_catalog.pg_constraint AS k
@@ -92,7 +92,7 @@ pub fn keep_lost() -> Result<(), Report> {
     )?;
     for (constraint, rel, referenced) in parse_all(&rows)? {
         if !stays_on_a_node(constraint, rel, referenced)? {
-            keep(constraint)?;
+            create_triggers(constraint)?;
         }
     }
     Ok(())

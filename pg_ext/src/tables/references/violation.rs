@@ -1,5 +1,4 @@
 //! Violations, as PostgreSQL reports them.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_int};
@@ -76,7 +75,8 @@ fn table_name(key: &ForeignKey, end: End) -> String {
 ///
 /// # Safety
 /// Called by errfinish; the report is of a violated constraint.
-pub unsafe fn name_the_violated() {
+#[allow(unsafe_code)]
+pub unsafe fn add_violation_fields() {
     const FIELDS: [u8; 3] = *b"stn";
     let Some(names) = VIOLATED.take() else { return };
     for (field, name) in FIELDS.into_iter().zip(&names) {

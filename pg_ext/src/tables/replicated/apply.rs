@@ -5,7 +5,6 @@
 //! are CHECK constraints evaluated: older rows may break one that is NOT VALID. Generated columns keep the writer's
 //! values, which may depend on its settings. Of the table's triggers only PostgreSQL's own fire: foreign keys of
 //! sharded tables, and unique constraints that are checked late.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -77,6 +76,7 @@ impl Drop for Applying {
     }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_apply_changes_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -86,6 +86,7 @@ pub extern "C-unwind" fn pg_finfo_apply_changes_wrapper() -> &'static pg_sys::Pg
 
 /// `shardman.apply_changes(coordinator, epoch, table_id, changes)`. Written without `pg_extern`, so that errors keep
 /// their fields.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn apply_changes_wrapper(
@@ -134,6 +135,7 @@ enum Checks {
     Unique,
 }
 
+#[allow(unsafe_code)]
 fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
     let registry = registry()?;
     let table = registry.replicated(table).ok_or_else(|| no_such_table(table))?;
@@ -200,6 +202,7 @@ struct Target {
 
 impl Target {
     /// SAFETY: `relation` is open and locked for writing.
+    #[allow(unsafe_code)]
     unsafe fn begin(relation: pg_sys::Relation, checks: Checks) -> Result<Self, Report> {
         // SAFETY: what logical replication's workers set up for a relation, with
         // guarded calls; everything lives in the current context.
@@ -220,7 +223,7 @@ impl Target {
                 pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
             pg_sys::ExecOpenIndices(result, false);
             pg_sys::AfterTriggerBeginQuery();
-            let epq = compat::begin_looking_again(estate);
+            let epq = compat::init_eval_plan_qual(estate);
             let descriptor = (*relation).rd_att;
             let virtual_slot =
                 || pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
@@ -240,6 +243,7 @@ impl Target {
     }
 
     /// SAFETY: the relation is still open, and `end` has not been called.
+    #[allow(unsafe_code)]
     unsafe fn end(&mut self) {
         // SAFETY: each object was created by `begin`, and is released once.
         unsafe {
@@ -259,6 +263,7 @@ impl Target {
     /// before, if they were to go.
     ///
     /// SAFETY: the relation is still open, and `end` has not been called.
+    #[allow(unsafe_code)]
     unsafe fn delete_all(&mut self) {
         // SAFETY: slots of the relation; the snapshot is unregistered below or by
         // the transaction's end.
@@ -278,6 +283,7 @@ impl Target {
     }
 
     /// SAFETY: the relation is still open, and `end` has not been called.
+    #[allow(unsafe_code)]
     unsafe fn apply_batch(&mut self, mut changes: &[u8]) -> Result<(), Report> {
         // SAFETY: slots are of the relation; each is cleared before memory that
         // it points into is given back.
@@ -324,6 +330,7 @@ impl Target {
         Ok(())
     }
 
+    #[allow(unsafe_code)]
     unsafe fn write(&mut self, change: Change) -> Result<(), Report> {
         // SAFETY: the slots and the executor state belong to the open relation.
         unsafe {
@@ -385,11 +392,13 @@ impl Target {
         Ok(())
     }
 
+    #[allow(unsafe_code)]
     unsafe fn insert(&mut self) {
         // SAFETY: the slots and the executor state belong to the open relation.
         unsafe { pg_sys::ExecSimpleRelationInsert(self.result, self.estate, self.row) }
     }
 
+    #[allow(unsafe_code)]
     unsafe fn delete(&mut self) {
         let epq = &raw mut self.epq;
         // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
@@ -398,6 +407,7 @@ impl Target {
 
     /// Deletes the row as if it had moved to another partition. A writer that waits for it gets PostgreSQL's error
     /// instead of finding no row. No trigger fires: no foreign key leads to a partition or to a table without a key.
+    #[allow(unsafe_code)]
     unsafe fn delete_as_moved(&mut self) {
         // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
         let result = unsafe {
@@ -422,6 +432,7 @@ impl Target {
 
     /// Finds the row that was sent. By its key it is locked, too, when transactions that write
     /// it have ended; by content that was waited for before.
+    #[allow(unsafe_code)]
     unsafe fn find(&mut self, mode: pg_sys::LockTupleMode::Type) -> bool {
         // SAFETY: slots of the relation, the primary key's index. Of a row that is found by its
         // content only the place is looked at.
@@ -438,6 +449,7 @@ impl Target {
         }
     }
 
+    #[allow(unsafe_code)]
     fn row_is_missing(&self) -> Report {
         // SAFETY: the relation is open.
         let table = printed_name(unsafe { (*self.relation).rd_id });
@@ -453,6 +465,7 @@ impl Target {
 }
 
 /// A copy of a trigger list without users' triggers and our own.
+#[allow(unsafe_code)]
 unsafe fn internal_triggers(
     all: *mut pg_sys::TriggerDesc,
     checks: Checks,
@@ -496,6 +509,7 @@ unsafe fn internal_triggers(
 
 /// Empties the table, and replicated tables that refer to it, which the writer
 /// has emptied, too. Others that refer to it are an error.
+#[allow(unsafe_code)]
 unsafe fn truncate(relation: pg_sys::Relation) -> Result<(), Report> {
     // SAFETY: the relation is open; its lists live in the current context.
     unsafe {

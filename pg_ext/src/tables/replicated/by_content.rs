@@ -2,7 +2,6 @@
 //!
 //! Identical rows are interchangeable: copies are equal if each row is there as often as on the other nodes. To find
 //! rows the table is read, once for all changes that come together.
-#![allow(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
 
@@ -26,6 +25,7 @@ impl Found {
     ///
     /// # Safety
     /// `relation` is open and locked for writing; `reader` reads its rows.
+    #[allow(unsafe_code)]
     pub unsafe fn of(
         relation: pg_sys::Relation,
         reader: &ImageReader,
@@ -46,6 +46,7 @@ impl Found {
     /// Scans the table. Stops early at a wanted row that is being written, and returns the writing transaction.
     ///
     /// SAFETY: `relation` is open and locked for writing.
+    #[allow(unsafe_code)]
     unsafe fn scan_table(
         &mut self,
         relation: pg_sys::Relation,
@@ -129,6 +130,7 @@ fn digests_in(
 ///
 /// # Safety
 /// `relation` is open, and each transition table is null or holds rows of it.
+#[allow(unsafe_code)]
 pub unsafe fn present_rows(
     relation: pg_sys::Relation,
     tables: [*mut pg_sys::Tuplestorestate; 2],

@@ -1,8 +1,6 @@
 //! Catch-up of a node that was down: before it becomes active, its copies are made equal to those of the home node,
 //! while writers wait there.
 
-use std::time::Duration;
-
 use cluster::replication::{Change, WriterLock};
 use pg::Report;
 use pg::guc::with_settings;
@@ -12,21 +10,14 @@ use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use super::apply::apply_own;
-use super::compare::{Rows, bytes_of, read_rows, rows_here};
+use super::compare::{Rows, bytes_of, local_rows, read_rows};
 use super::referrers;
 use crate::catalog::{ActingAs, Member, ReplicatedTable, registry};
 use crate::node::worker;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
-use crate::schema_change::switched::note_switch_here;
-
-/// How long a node that catches up on replicated tables waits to connect to their home node, and for each step. Writers
-/// that take longer are awaited by the next attempt.
-const REPLICATED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node that has caught up waits for each other node to see it as active.
-const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a node that has caught up checks whether another node sees it as active.
-const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+use crate::schema_change::cutover_record::record_cutover_here;
+use crate::timeouts::{ACTIVATION_POLL_INTERVAL, ACTIVATION_TIMEOUT, REPLICATED_CATCH_UP_TIMEOUT};
 
 /// A copy to be brought up to date.
 struct Copy {
@@ -59,7 +50,7 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
             with_settings(&[("lock_timeout", &timeout)], || {
                 // A snapshot from before would show the old copy beside the other nodes' new rows.
                 match bring_up_to_date(&mut session, copy.table)? {
-                    true => note_switch_here(&qualified_name(copy.table.rel)),
+                    true => record_cutover_here(&qualified_name(copy.table.rel)),
                     false => Ok(()),
                 }
             })
@@ -90,7 +81,7 @@ pub fn bring_up_to_date(
     let id = table.table_id;
     let sql = format!("SELECT image, key, hash FROM shardman.row_hashes({id})");
     let there: Rows = read_rows(session.rows(&sql)?)?;
-    let here = rows_here(table)?;
+    let here = local_rows(table)?;
     let hash = |rows: &Rows, image: &str| rows.get(image).map(|(_, hash)| *hash);
     let is_other = |image: &str| hash(&there, image) != hash(&here, image);
     // Changed rows are deleted first, too: unique values may have passed from one row to another.

@@ -1,5 +1,4 @@
 //! Compares the copies of a replicated table, and makes them equal.
-#![allow(unsafe_code)]
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CStr;
@@ -37,7 +36,7 @@ fn row_hashes(
 ) -> TableIterator<'static, (name!(image, String), name!(key, String), name!(hash, i64))> {
     let id = TableId(table_id as u64);
     let table = registry().and_then(|it| it.replicated(id).ok_or_else(|| no_such_table(id)));
-    let rows = table.and_then(rows_here).or_raise();
+    let rows = table.and_then(local_rows).or_raise();
     TableIterator::new(rows.into_iter().map(|(image, (key, hash))| (image, key, hash)))
 }
 
@@ -52,6 +51,7 @@ fn row_images(table_id: i64, images: Vec<String>) -> SetOfIterator<'static, Vec<
 }
 
 /// The rows with the wanted keys, as changes in batches.
+#[allow(unsafe_code)]
 fn images_here(rel: pg_sys::Oid, wanted: &HashSet<String>) -> Result<Vec<Vec<u8>>, Report> {
     check_owner(rel)?;
     let mut batches = Vec::new();
@@ -84,6 +84,7 @@ pub fn parts(rel: pg_sys::Oid) -> impl Iterator<Item = pg_sys::Oid> {
 
 /// Sends the rows of this node to all others, which have as many, with the same keys if there are
 /// any.
+#[allow(unsafe_code)]
 pub fn send_again(rel: pg_sys::Oid) -> Result<(), Report> {
     if is_partitioned(rel) {
         return with_rows(rel)?.into_iter().try_for_each(send_again);
@@ -133,7 +134,7 @@ pub fn replicated(rel: pg_sys::Oid) -> Result<ReplicatedTable, Report> {
 }
 
 /// Fetches the keys and hashes of the rows in another node's copy.
-pub fn rows_there(node: NodeId, table: ReplicatedTable) -> Result<Rows, Report> {
+pub fn remote_rows(node: NodeId, table: ReplicatedTable) -> Result<Rows, Report> {
     let remote = session::for_node(node)?;
     let sql = "SELECT image, key, hash FROM shardman.row_hashes($1)";
     read_rows(remote.query(sql, &[Some(&table.table_id.to_string())])?)
@@ -146,7 +147,8 @@ pub fn read_rows(rows: Vec<TextRow>) -> Result<Rows, Report> {
 }
 
 /// The keys and hashes of the rows in this node's copy.
-pub fn rows_here(table: ReplicatedTable) -> Result<Rows, Report> {
+#[allow(unsafe_code)]
+pub fn local_rows(table: ReplicatedTable) -> Result<Rows, Report> {
     check_owner(table.rel)?;
     wait_for_prepared(table.rel)?;
     let key = Key::of_table(table.rel);
@@ -177,6 +179,7 @@ pub fn rows_here(table: ReplicatedTable) -> Result<Rows, Report> {
 /// rows.
 ///
 /// SAFETY: `rel` is a table, locked.
+#[allow(unsafe_code)]
 pub unsafe fn each_row(
     rel: pg_sys::Oid,
     visit: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
@@ -198,6 +201,7 @@ pub unsafe fn each_row(
 /// Like [`each_row`], for the rows that `snapshot` sees.
 ///
 /// SAFETY: `rel` is a table, the snapshot is registered.
+#[allow(unsafe_code)]
 pub unsafe fn each_row_of(
     rel: pg_sys::Oid,
     snapshot: pg_sys::Snapshot,
@@ -228,6 +232,7 @@ pub unsafe fn each_row_of(
 }
 
 /// SAFETY: the slot holds a row.
+#[allow(unsafe_code)]
 unsafe fn all_columns(slot: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
     // SAFETY: a slot that holds a row has a valid descriptor.
     let attributes = unsafe { compat::attributes((*slot).tts_tupleDescriptor) };
@@ -237,6 +242,7 @@ unsafe fn all_columns(slot: *mut pg_sys::TupleTableSlot) -> Vec<i16> {
 /// The values of some columns.
 ///
 /// SAFETY: the slot holds a row with these columns, all deformed.
+#[allow(unsafe_code)]
 unsafe fn print(slot: *mut pg_sys::TupleTableSlot, columns: &[i16]) -> String {
     let value = |column: &i16| {
         let at = *column as usize - 1;

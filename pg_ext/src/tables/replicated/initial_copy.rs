@@ -3,7 +3,6 @@
 //! The rows of one snapshot are copied first. Then follow the changes since: row versions that the snapshot does not
 //! see, and deleted keys. That is repeated while there are many, and once more with writers blocked at the home node.
 //! The last round is short: the tables are read locally, and little is sent.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -26,7 +25,7 @@ const MAX_ROUNDS: usize = 5;
 const FEW_CHANGES: usize = 500;
 
 /// Blocks writers of all replicated tables until the transaction ends, and waits for the current ones.
-pub fn hold_writers() -> Result<(), Report> {
+pub fn block_writers() -> Result<(), Report> {
     for table in registry()?.replicated_tables().iter().filter(|table| table.log.is_none()) {
         lock_table(table.table_id)?;
     }
@@ -34,7 +33,7 @@ pub fn hold_writers() -> Result<(), Report> {
 }
 
 /// Copies that are being made on another node.
-pub struct Copying {
+pub struct InitialCopy {
     copies: Vec<Copy>,
     /// The registered snapshot that the copies reflect. `finish` releases it, or else the transaction's abort.
     snapshot: pg_sys::Snapshot,
@@ -47,14 +46,15 @@ struct Copy {
     keys: HashMap<Vec<u8>, u32>,
 }
 
-impl Copying {
+impl InitialCopy {
     /// Takes the snapshot from which tables will be copied.
     pub fn begin() -> Self {
-        Copying { copies: Vec::new(), snapshot: latest_snapshot() }
+        InitialCopy { copies: Vec::new(), snapshot: latest_snapshot() }
     }
 
     /// Replaces the rows of the copy at the other end by those that are here, in a
     /// transaction of its own, as the table's owner.
+    #[allow(unsafe_code)]
     pub fn add(
         &mut self,
         session: &mut AutonomousConnection,
@@ -105,6 +105,7 @@ impl Copying {
 
     /// Brings all copies nearly up to date, then has writers wait until the
     /// transaction ends, and does the rest. Returns when they began to wait.
+    #[allow(unsafe_code)]
     pub fn finish(mut self, session: &mut AutonomousConnection) -> Result<Instant, Report> {
         for _ in 0..MAX_ROUNDS {
             if self.send_changes(session)? <= FEW_CHANGES {
@@ -112,7 +113,7 @@ impl Copying {
             }
         }
         let begun = Instant::now();
-        hold_writers()?;
+        block_writers()?;
         for copy in &self.copies {
             wait_for_prepared(copy.table.rel)?;
         }
@@ -123,6 +124,7 @@ impl Copying {
     }
 
     /// Sends what has changed since the last time. Returns how many rows.
+    #[allow(unsafe_code)]
     fn send_changes(&mut self, session: &mut AutonomousConnection) -> Result<usize, Report> {
         let now = latest_snapshot();
         let mut changes = 0;
@@ -139,6 +141,7 @@ impl Copying {
 impl Copy {
     /// Sends the changes between two snapshots in one transaction. Deletions come first, so that no unique index is
     /// violated.
+    #[allow(unsafe_code)]
     fn send_changes(
         &mut self,
         session: &mut AutonomousConnection,
@@ -215,12 +218,14 @@ fn send(
 }
 
 /// Registers and returns a snapshot of what is committed now.
+#[allow(unsafe_code)]
 fn latest_snapshot() -> pg_sys::Snapshot {
     // SAFETY: a transaction is open, and owns the registration.
     unsafe { pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot()) }
 }
 
 /// SAFETY: the slot holds a row of a table.
+#[allow(unsafe_code)]
 unsafe fn xmin_of(slot: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
     let mut is_null = false;
     let attribute = pg_sys::MinTransactionIdAttributeNumber;
@@ -248,6 +253,7 @@ pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// Waits until a transaction of this server has ended. The wait can be interrupted.
+#[allow(unsafe_code)]
 pub fn wait_for_transaction(xid: pg_sys::TransactionId) {
     let (no_relation, no_row) = (std::ptr::null_mut(), std::ptr::null_mut());
     // SAFETY: with `XLTW_None` the function reads neither pointer.

@@ -1,5 +1,4 @@
 //! How other nodes identify a row of a replicated table: by its primary key, or by its whole content.
-#![allow(unsafe_code)]
 
 use pgrx::prelude::*;
 
@@ -17,6 +16,7 @@ impl Key {
     ///
     /// # Safety
     /// `relation` is open and locked.
+    #[allow(unsafe_code)]
     pub unsafe fn of(relation: pg_sys::Relation) -> Key {
         let none = Key { index: None, columns: Vec::new() };
         // SAFETY: `relation` is open and locked; rd_pkindex is valid after the list was read, and an index holds its
@@ -38,6 +38,7 @@ impl Key {
     }
 
     /// The key of a table, which is locked until the transaction ends.
+    #[allow(unsafe_code)]
     pub fn of_table(rel: pg_sys::Oid) -> Key {
         // SAFETY: opened with a lock that is kept; an error unwinds to the
         // transaction's end, which closes it.

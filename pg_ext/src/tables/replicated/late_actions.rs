@@ -4,7 +4,6 @@
 //! is checked against the old copy, and the action for a deleted or changed key would then take it for an old
 //! reference. So the writer's node sends [`Change::Mark`] before the first such write, and [`Change::Guard`] with the
 //! changes.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -49,6 +48,7 @@ pub fn are_possible() -> bool {
 ///
 /// # Safety
 /// `statement` has been started, and is to be run.
+#[allow(unsafe_code)]
 pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     // SAFETY: a started statement has its executor's state, whose range table holds such entries.
     unsafe {
@@ -79,6 +79,7 @@ pub unsafe fn after_start(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
 ///
 /// # Safety
 /// `copy` is a valid statement that is about to run.
+#[allow(unsafe_code)]
 pub unsafe fn before_copy(copy: *mut pg_sys::CopyStmt) -> Result<(), Report> {
     // SAFETY: COPY FROM names a table, and takes the same lock.
     unsafe {
@@ -97,6 +98,7 @@ pub unsafe fn before_copy(copy: *mut pg_sys::CopyStmt) -> Result<(), Report> {
 /// The tables to which a statement may write references.
 ///
 /// SAFETY: `table` is locked, and `updated` is null or its assigned columns, as a range table has them.
+#[allow(unsafe_code)]
 unsafe fn referenced_by_write(
     table: Oid,
     inserts: bool,
@@ -156,6 +158,7 @@ pub(super) fn end_guard() {
 }
 
 /// SAFETY: `statement` has been started, and has not run yet.
+#[allow(unsafe_code)]
 unsafe fn watch(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: the cast follows the tag; such a node has one input, which has not run yet.
     unsafe {
@@ -172,6 +175,7 @@ unsafe fn watch(statement: *mut pg_sys::QueryDesc) {
 }
 
 /// Returns the next row for an action, refusing one that a guarded command wrote. A frame without destructors.
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn next_row(input: *mut PlanState) -> *mut TupleTableSlot {
     let watched = WATCHED.with_borrow(|all| all.get(&input).copied());
     let Some((action, Some(original))) = watched else { return null_mut() };
@@ -195,6 +199,7 @@ unsafe extern "C-unwind" fn next_row(input: *mut PlanState) -> *mut TupleTableSl
 /// The command of this transaction that has written the row which an action has found, if there is one.
 ///
 /// SAFETY: `found` has just come from the input of `action`.
+#[allow(unsafe_code)]
 unsafe fn written_by(
     action: *mut ModifyTableState,
     found: *mut TupleTableSlot,

@@ -3,7 +3,6 @@
 //!
 //! It is an advisory lock of PostgreSQL's with a class of its own, so that it
 //! outlives PREPARE, shows in `pg_locks` and is seen by the deadlock detectors.
-#![allow(unsafe_code)]
 
 use std::ffi::c_void;
 
@@ -39,6 +38,7 @@ thread_local! {
     static HELD: TxnLocal<Held> = const { TxnLocal::unset() };
 }
 
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     own: pg_sys::SubTransactionId,
@@ -136,6 +136,7 @@ fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
 ///
 /// # Safety
 /// The statement is about to be started.
+#[allow(unsafe_code)]
 pub unsafe fn take_to_write(
     statement: *mut pg_sys::QueryDesc,
     rel: pg_sys::Oid,
@@ -194,6 +195,7 @@ fn take_here(locks: &[WriterLock], waits: bool) -> bool {
     })
 }
 
+#[allow(unsafe_code)]
 fn acquire(class: u16, table: u32, key: u32, mode: u32, waits: bool) -> bool {
     // SAFETY: a complete tag; the guarded call waits, answering to cancel, or does not.
     unsafe {

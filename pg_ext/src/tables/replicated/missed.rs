@@ -18,7 +18,9 @@ use crate::txn::statement_snapshot::renew_snapshot;
 ///
 /// # Safety
 /// `statement` is about to be started.
-pub unsafe fn see_what_was_missed(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+pub unsafe fn renew_snapshot_after_catch_up(
+    statement: *mut pg_sys::QueryDesc,
+) -> Result<(), Report> {
     if is_own_work() || !database::in_cluster_database() {
         return Ok(());
     }

@@ -39,10 +39,10 @@ pub use catch_up::{bring_up_to_date, catch_up};
 pub use compare::{hexadecimal, send_again};
 pub use epoch::{check_before_decision, check_before_prepare, end_writing};
 pub use for_update::{lock_in_all_copies, locks_for_update};
-pub use initial_copy::{Copying, hold_writers, wait_for_transaction};
+pub use initial_copy::{InitialCopy, block_writers, wait_for_transaction};
 pub use key::Key;
 pub use lock::{at_subtransaction, before_change, lock_at_once, lock_table};
-pub use missed::{check_copy, see_what_was_missed};
+pub use missed::{check_copy, renew_snapshot_after_catch_up};
 pub use overlap::end_statement;
 pub use partitions::{
     is_partitioned, parent_in, parents_first, root_of, with_partitions, with_rows,
@@ -51,7 +51,7 @@ pub use registration::{own_triggers, register, restore_triggers};
 pub use ship::{all_rows, changes, present_rows};
 pub use statement_locks::{
     before_statement, before_truncate, concerns, is_referential_check, needs_writer_lock,
-    pass_over_locked,
+    skip_locked_rows,
 };
 pub use transition::Rows;
-pub use unsent::{may_read_elsewhere, note_planning};
+pub use unsent::{may_read_elsewhere, record_planning};

@@ -1,5 +1,4 @@
 //! The transition tables of a partitioned table, sorted by partitions.
-#![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::ptr::null_mut;
@@ -30,6 +29,7 @@ enum Fate {
 ///
 /// # Safety
 /// An open partitioned table that the statement has written, and its transition tables.
+#[allow(unsafe_code)]
 pub unsafe fn each_partition(
     table: Relation,
     rows: Transition,

@@ -3,7 +3,6 @@
 //! Each table of the tree is a replicated table of its own, and its rows are sent, compared and copied as
 //! such. What a statement has changed through a partitioned one is sorted by partitions before it is sent
 //! (`ship`). Writers of all of them queue up for the writer lock of the root.
-#![allow(unsafe_code)]
 
 use pg::compat::partition_parent;
 use pg::lists::cells;
@@ -72,6 +71,7 @@ pub fn parents_first() -> Result<Vec<ReplicatedTable>, Report> {
 ///
 /// # Safety
 /// A valid CreateStmt.
+#[allow(unsafe_code)]
 pub unsafe fn parent_in(statement: *mut pg_sys::CreateStmt) -> Result<Option<Oid>, Report> {
     // SAFETY: `statement` is a valid CreateStmt, whose parents are RangeVars.
     let parent = unsafe {

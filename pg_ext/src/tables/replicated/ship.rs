@@ -4,7 +4,6 @@
 //! a function of the statement, writes the table again) the inner one's changes would leave first: then keys are sent,
 //! each with the row that has it now. That loses which row has taken which key, so it is avoided or refused where
 //! foreign keys need to know.
-#![allow(unsafe_code)]
 
 use std::collections::HashSet;
 use std::ptr::null_mut;
@@ -31,6 +30,7 @@ use crate::node::identity;
 /// Applies a table's changes on the other nodes. Without transition tables the change is a TRUNCATE.
 ///
 /// SAFETY: an open relation with rows, and transition tables of it.
+#[allow(unsafe_code)]
 pub unsafe fn send(
     relation: pg_sys::Relation,
     [old, new]: Transition,
@@ -86,6 +86,7 @@ pub unsafe fn send(
 ///
 /// # Safety
 /// `relation` is open and locked against writers.
+#[allow(unsafe_code)]
 pub unsafe fn all_rows(
     relation: pg_sys::Relation,
     key: &Key,
@@ -130,6 +131,7 @@ pub unsafe fn all_rows(
 ///
 /// # Safety
 /// Transition tables of one event, null or valid, with rows of the descriptor.
+#[allow(unsafe_code)]
 pub unsafe fn changes(
     descriptor: pg_sys::TupleDesc,
     [old, new]: Transition,
@@ -169,6 +171,7 @@ pub unsafe fn changes(
 ///
 /// # Safety
 /// `relation` is open, and each transition table is null or holds rows of it.
+#[allow(unsafe_code)]
 pub unsafe fn present_rows(
     relation: pg_sys::Relation,
     key: &Key,

@@ -3,7 +3,6 @@
 //! Only the home node knows which rows are locked. So the writer lock of each row is requested there before the row is
 //! locked here, and the row is skipped if another transaction holds it. In the reverse order the row would stay locked
 //! here, where the other transaction's change has to be applied.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 
@@ -17,6 +16,7 @@ use pgrx::prelude::*;
 use super::key_locks::{Unique, locking_node};
 use super::lock::try_take;
 
+#[allow(unsafe_code)]
 type Fetch = unsafe extern "C-unwind" fn(*mut pg_sys::PlanState) -> *mut pg_sys::TupleTableSlot;
 
 /// Rows that a running statement is to lock.
@@ -55,6 +55,7 @@ impl Drop for Skipping {
 ///
 /// # Safety
 /// `statement` is about to be started and has a row mark for the table, `rel`.
+#[allow(unsafe_code)]
 pub unsafe fn prepare(statement: *mut pg_sys::QueryDesc, table: TableId, rel: pg_sys::Oid) -> bool {
     // SAFETY: `statement` has a plan with row marks; the relation is locked.
     unsafe {
@@ -86,6 +87,7 @@ pub fn is_prepared() -> bool {
 ///
 /// # Safety
 /// [`is_prepared`] is true of `statement`.
+#[allow(unsafe_code)]
 pub unsafe fn begin(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     let Some((table, unique)) = NEXT.take() else { return Ok(()) };
     // SAFETY: `prepare` has found the LockRows node; casts follow the tags. The relation is open as long as the
@@ -116,6 +118,7 @@ pub unsafe fn begin(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
 }
 
 /// Returns the next row that no other transaction has locked. A frame without destructors.
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn next_free(
     source: *mut pg_sys::PlanState,
 ) -> *mut pg_sys::TupleTableSlot {
@@ -146,6 +149,7 @@ impl Skipping {
     /// Tries to take the writer lock of a row, and returns whether the row may be returned.
     ///
     /// SAFETY: a row of the plan.
+    #[allow(unsafe_code)]
     unsafe fn take(&self, found: *mut pg_sys::TupleTableSlot) -> Result<bool, Report> {
         // SAFETY: `found` has the ctid column; the table's rows are fetched as its access method does.
         unsafe {

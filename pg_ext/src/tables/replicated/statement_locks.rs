@@ -199,7 +199,7 @@ unsafe fn lock_marked(
 ///
 /// # Safety
 /// [`before_statement`] was called for it.
-pub unsafe fn pass_over_locked(statement: *mut pg_sys::QueryDesc) {
+pub unsafe fn skip_locked_rows(statement: *mut pg_sys::QueryDesc) {
     unsafe extern "C-unwind" fn no_row(_: *mut pg_sys::PlanState) -> *mut pg_sys::TupleTableSlot {
         std::ptr::null_mut()
     }
@@ -276,7 +276,7 @@ pub unsafe fn wait_for_referrers(relation: pg_sys::Relation) -> Result<(), Repor
     // SAFETY: the relation's description has as many triggers as it says, and they are read at once.
     let mut referrers: Vec<_> = unsafe {
         let triggers =
-            (*relation).trigdesc.as_ref().into_iter().flat_map(|it| fdw::of_description(it));
+            (*relation).trigdesc.as_ref().into_iter().flat_map(|it| fdw::triggers_in(it));
         let is_of_referenced = |it: &&pg_sys::Trigger| {
             pg_sys::RI_FKey_trigger_type(it.tgfoid) == pg_sys::RI_TRIGGER_PK as i32
         };

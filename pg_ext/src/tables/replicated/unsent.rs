@@ -20,7 +20,7 @@ thread_local! {
 }
 
 /// Records whether the statement that is about to be planned is nested, or was sent by the client.
-pub fn note_planning(is_nested: bool) {
+pub fn record_planning(is_nested: bool) {
     IS_NESTED.set(is_nested);
 }
 

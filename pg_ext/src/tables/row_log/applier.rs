@@ -1,8 +1,7 @@
 //! The worker that applies one log on one node, in order, and reports its position to the metadata log.
-#![allow(unsafe_code)]
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::metadata::MetadataCommand;
@@ -24,6 +23,9 @@ use crate::node::identity::my_identity_if_any;
 use crate::node::incarnation::current_incarnation;
 use crate::node::{log_client, worker};
 use crate::tables::replicated::{apply_own, wait_for_transaction};
+use crate::timeouts::{
+    ROW_LOG_APPLY_RETRY_INTERVAL, ROW_LOG_LOCAL_COMMIT_TIMEOUT, ROW_LOG_REPORT_INTERVAL,
+};
 use crate::txn::gate;
 use crate::txn::sync_commit::wait;
 
@@ -35,16 +37,11 @@ const LOCK_CLASS: u16 = 8;
 const ENTRY_WAIT_MS: u64 = 500;
 /// How long a request waits for the outcome of a local transaction, which is on its way to the log.
 const OUTCOME_WAIT_MS: u64 = 20;
-/// How long the applier of a row log waits for a local transaction to commit its own decided entry.
-const ROW_LOG_LOCAL_COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// The maximum number of entries that one transaction applies.
 const BATCH_ENTRIES: usize = 100;
 /// The position is reported at once when it has advanced by this many entries.
 const REPORT_ENTRIES: u64 = 500;
-/// How often an applier reports its position to the metadata log while it makes progress.
-const ROW_LOG_REPORT_INTERVAL: Duration = Duration::from_millis(1000);
-/// How long the applier of a row log pauses after an error.
-const ROW_LOG_APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the worker of a log; `None` if the server has none to spare.
 pub fn start(log: RowLogId) -> Option<DynamicBackgroundWorker> {
@@ -52,13 +49,14 @@ pub fn start(log: RowLogId) -> Option<DynamicBackgroundWorker> {
     worker::start(&name, TYPE, "shardman_row_log_main", &log.to_string())
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
     worker::begin_as_backend();
     // A snapshot of the cluster is not about what was committed elsewhere.
-    gate::pass_freely();
+    gate::exempt_process();
     // SAFETY: the worker's own variable: the log has everything that a crash
     // would lose.
     unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
@@ -82,6 +80,7 @@ pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
 
 /// Waits until no other worker of this server has the log: one whose launcher was
 /// lost.
+#[allow(unsafe_code)]
 fn lock(log: RowLogId) {
     // SAFETY: a guarded call that answers to SIGTERM; the lock is this process's
     // until it ends.
@@ -308,6 +307,7 @@ impl Applier {
 }
 
 /// Flushes all WAL that has been written, and with it all commits up to now.
+#[allow(unsafe_code)]
 fn flush_wal() {
     // SAFETY: a guarded call, and a variable that is set before any process starts.
     let (next, segment) = unsafe { (pg_sys::GetXLogInsertRecPtr(), pg_sys::wal_segment_size) };
@@ -370,7 +370,7 @@ fn waits_for_schema(why: &str) -> Report {
 
 fn settle(transaction: TransactionName, by: NodeId, is_committed: bool) -> Result<(), Report> {
     if is_committed {
-        wait::check_has_all()?;
+        wait::check_followers_flushed()?;
     }
     propose(RowLogCommand::Settle { transaction, by, is_committed })
 }

@@ -1,5 +1,4 @@
 //! Records what a statement does to a table with a log.
-#![allow(unsafe_code)]
 
 use cluster::replication;
 use cluster::row_log::RowLogId;
@@ -30,6 +29,7 @@ pub fn before(rel: pg_sys::Oid) -> Result<(), Report> {
 /// # Safety
 /// `data` is PostgreSQL's own, of an AFTER STATEMENT trigger with the transition
 /// tables of its event.
+#[allow(unsafe_code)]
 pub unsafe fn after(
     data: *mut pg_sys::TriggerData,
     table: ReplicatedTable,
@@ -132,6 +132,7 @@ pub unsafe fn after(
 /// remove an identical one; one that only inserts conflicts with none.
 ///
 /// SAFETY: each transition table is null or holds rows of `descriptor`.
+#[allow(unsafe_code)]
 unsafe fn record_contents(
     descriptor: pg_sys::TupleDesc,
     table: ReplicatedTable,

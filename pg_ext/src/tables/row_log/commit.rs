@@ -4,14 +4,13 @@
 //! decides: from there on interrupts are held and nothing may fail. It commits here when all entries before its own are
 //! applied, without waiting for its WAL, since the log is on disk at a majority, and after a crash the change is
 //! applied again. Otherwise the local commit decides, and its outcome is sent to the log.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
 use cluster::row_log::{
@@ -27,17 +26,13 @@ use raft::{RaftError, Request, Response};
 
 use super::refusal::{no_majority, refused, unexpected};
 use super::{buffer, position, progress};
-use crate::node::backend_slot::my_place;
+use crate::node::backend_slot::my_backend_slot;
 use crate::node::identity::my_identity;
 use crate::node::incarnation::current_incarnation;
 use crate::node::log_client;
 use crate::schema_change::other_than_logs;
+use crate::timeouts::{ROW_LOG_APPEND_RETRY_INTERVAL, ROW_LOG_COMMIT_TIMEOUT};
 use crate::txn::sync_commit::wait;
-
-/// How long a commit repeats a request to a row log whose answer was lost, and waits for the preceding entries.
-const ROW_LOG_COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before an append to a row log is repeated: a metadata worker that is starting refuses at once.
-const ROW_LOG_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The entry that this transaction has proposed.
 struct Proposal {
@@ -55,6 +50,7 @@ thread_local! {
 }
 
 /// Appends the entry before the commit, and publishes the outcome afterwards. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::*;
     match event {
@@ -77,7 +73,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
                 // SAFETY: the backend's own variable.
                 unsafe { pg_sys::synchronous_commit = before };
             }
-            if let Some(place) = my_place() {
+            if let Some(place) = my_backend_slot() {
                 place.asked_log.store(0, Ordering::Release);
             }
             let proposal = PROPOSAL.try_with(|proposal| proposal.try_borrow_mut().ok()?.take());
@@ -94,6 +90,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
 }
 
 /// Discards the changes of an aborted subtransaction. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: pg_sys::SubXactEvent::Type,
     aborted: pg_sys::SubTransactionId,
@@ -120,14 +117,15 @@ fn publish_outcome(proposal: &Proposal, is_committed: bool) {
             progress::advance(*log, *position);
         }
     }
-    if proposal.kind == RowEntryKind::Intent && !(is_committed && wait::is_unsure()) {
+    if proposal.kind == RowEntryKind::Intent && !(is_committed && wait::is_commit_unconfirmed()) {
         let (transaction, by) = (proposal.transaction, proposal.transaction.coordinator);
         let settle = RowLogCommand::Settle { transaction, by, is_committed };
-        log_client::tell(&Request::Propose(MetadataCommand::RowLog(settle)));
+        log_client::send_without_waiting(&Request::Propose(MetadataCommand::RowLog(settle)));
     }
 }
 
 /// Appends the transaction's entry, waits for the answer, and for this transaction's turn.
+#[allow(unsafe_code)]
 fn decide() -> Result<(), Report> {
     let is_mixed = other_than_logs::is_done();
     let kind = if is_mixed { RowEntryKind::Intent } else { RowEntryKind::Complete };
@@ -149,7 +147,7 @@ fn decide() -> Result<(), Report> {
             .try_for_each(|part| send_pieces(transaction, Arc::make_mut(part)))?;
     }
     PROPOSAL.set(Some(Proposal { transaction, kind, positions: Vec::new() }));
-    if let Some(place) = my_place() {
+    if let Some(place) = my_backend_slot() {
         place.asked_log.store(1, Ordering::Release);
     }
     let request = Request::Propose(MetadataCommand::RowLog(RowLogCommand::Append(entry)));

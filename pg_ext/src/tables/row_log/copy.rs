@@ -2,7 +2,6 @@
 //! have been truncated.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::Report;
@@ -12,15 +11,12 @@ use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use super::sql;
-use super::{position, progress};
+use super::{position, progress, sql};
 use crate::catalog::{Member, ReplicatedTable, registry};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 use crate::tables::replicated::bring_up_to_date;
-
-/// How long a node that copies the tables of a row log waits to connect, and for each step.
-const ROW_LOG_COPY_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::timeouts::ROW_LOG_COPY_TIMEOUT;
 
 /// Whether this node has missed entries that are gone.
 pub fn is_due(log: RowLogId) -> Result<bool, Report> {

@@ -1,8 +1,6 @@
 //! Schema changes of tables with logs: every node first applies the rows that were accepted before the change.
-#![allow(unsafe_code)]
 
 use std::ffi::c_void;
-use std::time::Duration;
 
 use cluster::ddl::NodeCommand;
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
@@ -18,9 +16,7 @@ use super::{buffer, copy, progress, sql};
 use crate::catalog::{ActingAs, ReplicatedTable, note_shape, queries, registry};
 use crate::node::log_client;
 use crate::schema_change::{self, send};
-
-/// How long a schema change waits for a node to apply the entries of a row log that precede its fence.
-const ROW_LOG_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::timeouts::ROW_LOG_FENCE_TIMEOUT;
 
 /// Fences a table that the transaction, which holds the DDL lock, is about to change: no more rows are accepted, and
 /// all nodes apply those that were. To be called before the table is locked.
@@ -44,6 +40,7 @@ pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
 ///
 /// # Safety
 /// Called by PostgreSQL at the end of a transaction.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn before_commit(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     if event != pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT {
         return;
@@ -91,12 +88,13 @@ fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<()
         }
         other => return Err(unexpected(other)),
     };
-    reach(log, table.table_id, tail, token)?;
+    wait_for_fence(log, table.table_id, tail, token)?;
     let table = table.table_id;
     send::send_to_all(&NodeCommand::ReachRowLog { log, table, position: tail, shape: token })
 }
 
 /// Fences a table, or the table of an index, if it has a log.
+#[allow(unsafe_code)]
 pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
     // SAFETY: a syscache lookup.
     let table = unsafe { pg_sys::IndexGetRelation(rel, true) };
@@ -145,7 +143,7 @@ pub fn before_drop(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// Brings all copies of a table to the same entry of its log, and keeps them there until the transaction ends.
-pub fn hold_still(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
+pub fn quiesce(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
     schema_change::lock_ddl()?;
     fence(table, log)?;
     if !copy::is_due(log)? {
@@ -170,7 +168,7 @@ fn is_fenced(table: ReplicatedTable) -> bool {
 }
 
 /// Does this node's part of a fence: waits until the log is applied up to `tail`, and records the new shape.
-pub fn reach(
+pub fn wait_for_fence(
     log: RowLogId,
     table: TableId,
     tail: RowLogPosition,

@@ -1,5 +1,4 @@
 //! Starts an applier for each log, and cancels transactions that block one for too long.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -19,16 +18,13 @@ use crate::catalog;
 use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::log_client;
 use crate::node::worker::{LastError, end_orphans, has_ended};
-use crate::txn::deadlock::{self, give_way};
+use crate::timeouts::{
+    ROW_LOG_BLOCKER_CHECK_INTERVAL, ROW_LOG_IDLE_BLOCKER_TIMEOUT, ROW_LOG_LAUNCH_INTERVAL,
+};
+use crate::txn::deadlock::{self, cancel_statement};
 
-/// How often the supervisor checks that each row log has an applier.
-const ROW_LOG_LAUNCH_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the supervisor checks whether the applier of a row log is blocked.
-const ROW_LOG_BLOCKER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// An applier that has spent this long on an entry is presumed to be blocked.
 const BLOCKED_AFTER_MS: u64 = 100;
-/// How long a session may idle in a transaction that blocks the applier of a row log before it is terminated.
-const ROW_LOG_IDLE_BLOCKER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The supervisor's state for the appliers of row logs.
 #[derive(Default)]
@@ -48,7 +44,7 @@ impl Launcher {
     }
 
     /// Runs the checks that are due, and returns the time until the next ones.
-    pub fn look_after(&mut self) -> Duration {
+    pub fn supervise(&mut self) -> Duration {
         if self.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= ROW_LOG_LAUNCH_INTERVAL)
         {
             self.checked_at = Some(Instant::now());
@@ -98,6 +94,7 @@ impl Launcher {
     }
 
     /// Cancels transactions that block an applier: the log has already decided about the rows that they hold.
+    #[allow(unsafe_code)]
     fn cancel_blockers(&mut self) -> Result<(), Report> {
         let mut blockers = Vec::new();
         for log in self.workers.keys() {
@@ -113,7 +110,7 @@ impl Launcher {
         for (pid, is_idle) in blockers {
             let since = *self.blocking_since.entry(pid).or_insert_with(Instant::now);
             if !is_idle {
-                give_way(pid, "A log has decided about rows that the transaction holds.");
+                cancel_statement(pid, "A log has decided about rows that the transaction holds.");
             } else if since.elapsed() > ROW_LOG_IDLE_BLOCKER_TIMEOUT {
                 log!(
                     "shardman: ending process {pid}, which idles in a transaction that a log cannot wait for"

@@ -25,7 +25,7 @@ pub use capture::{after, before};
 pub use commit::{at_subtransaction, at_transaction};
 pub use fence::{
     before_addition, before_change, before_commit, before_drop, before_reference, fence,
-    hold_still, is_ready_for_change, reach,
+    is_ready_for_change, quiesce, wait_for_fence,
 };
 pub use launcher::Launcher;
 pub use reads::{before_copy, before_statement, concerns, is_up_to_date};

@@ -1,5 +1,4 @@
 //! How far this node has applied a log, in its database.
-#![allow(unsafe_code)]
 
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::Report;
@@ -10,6 +9,7 @@ use crate::catalog::{ActingAs, catalog, queries, read_latest};
 
 /// Records that the current transaction applies an entry. It writes directly to the heap and its index, so no
 /// privileges and no snapshot are needed.
+#[allow(unsafe_code)]
 pub fn record(log: RowLogId, position: RowLogPosition) -> Result<(), Report> {
     let table = catalog(c"row_log_applied")?;
     // SAFETY: the table exists with the extension and has exactly these columns;
@@ -40,6 +40,7 @@ pub fn applied(log: RowLogId) -> Result<Option<RowLogPosition>, Report> {
 }
 
 /// The last entry that a statement with the active snapshot sees.
+#[allow(unsafe_code)]
 pub fn seen(log: RowLogId) -> Result<RowLogPosition, Report> {
     let rows = queries::read_with(
         // SAFETY: guarded calls, right before the query runs.

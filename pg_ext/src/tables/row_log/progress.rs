@@ -1,5 +1,4 @@
 //! How far this node has applied each log, in shared memory.
-#![allow(unsafe_code)]
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
@@ -13,6 +12,7 @@ use pgrx::prelude::*;
 const MAX_SLEEP_MS: i64 = 1000;
 
 /// The progress of all row logs on this node.
+#[allow(unsafe_code)]
 pub static ROW_LOGS: Shared<Memory> =
     // SAFETY: `begin` turns zeroed memory into a valid `Memory`.
     unsafe { Shared::made(c"shardman row logs", Memory::begin) };
@@ -36,6 +36,7 @@ pub struct Slot {
 }
 
 // SAFETY: the condition variable is used through PostgreSQL's functions only, which lock it; all else is atomic.
+#[allow(unsafe_code)]
 unsafe impl Sync for Memory {}
 
 impl Memory {
@@ -43,6 +44,7 @@ impl Memory {
     ///
     /// # Safety
     /// Zeroed shared memory, of which no other process knows.
+    #[allow(unsafe_code)]
     pub unsafe fn begin(memory: *mut Memory) {
         // SAFETY: `memory` is allocated, and no other process uses it yet.
         unsafe { pg_sys::ConditionVariableInit((*memory).moved.get()) }
@@ -86,6 +88,7 @@ pub fn position(log: RowLogId) -> RowLogPosition {
 }
 
 /// Publishes that all entries up to `to` are committed here. Raises nothing.
+#[allow(unsafe_code)]
 pub fn advance(log: RowLogId, to: RowLogPosition) {
     let (Some(slot), Some(memory)) = (slot(log), row_logs()) else { return };
     slot.position.fetch_max(to.0, Ordering::AcqRel);
@@ -95,6 +98,7 @@ pub fn advance(log: RowLogId, to: RowLogPosition) {
 
 /// Waits until this node has applied a log up to `wanted`, and says whether it
 /// has. Answers to cancel unless interrupts are held.
+#[allow(unsafe_code)]
 pub fn wait_for(log: RowLogId, wanted: RowLogPosition, timeout: Duration) -> bool {
     if position(log) >= wanted {
         return true;

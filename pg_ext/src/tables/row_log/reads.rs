@@ -1,10 +1,8 @@
 //! Before a statement reads a table with a log: this node's copy is brought up
 //! to what a majority knows.
-#![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::ffi::CStr;
-use std::time::Duration;
 
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::lists::cells;
@@ -21,10 +19,8 @@ use crate::catalog::{ReplicatedTable, database, loaded_registry, registry};
 use crate::node::{identity, log_client};
 use crate::settings::{self, ConsistencyModel};
 use crate::tables::replicated::{is_applying, is_referential_check};
+use crate::timeouts::ROW_LOG_READ_TIMEOUT;
 use crate::txn::statement_snapshot::{self, renew_snapshot};
-
-/// How long a statement waits for this node to apply the entries of a row log that it must see.
-const ROW_LOG_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Logs that the transaction has checked, while its snapshot does not change.
 #[derive(Default)]
@@ -42,6 +38,7 @@ thread_local! {
 ///
 /// # Safety
 /// `statement` is about to be started.
+#[allow(unsafe_code)]
 pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
     // SAFETY: `statement` has its plan; a valid plan's range table holds RangeTblEntry nodes.
     unsafe {
@@ -62,6 +59,7 @@ pub unsafe fn concerns(statement: *mut pg_sys::QueryDesc) -> bool {
 ///
 /// # Safety
 /// `statement` is about to be started.
+#[allow(unsafe_code)]
 pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     if !database::in_cluster_database() || is_applying() || is_own_work() {
         return Ok(());
@@ -118,6 +116,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
 ///
 /// # Safety
 /// `statement` is about to be started.
+#[allow(unsafe_code)]
 pub unsafe fn is_up_to_date(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report> {
     // SAFETY: such a statement has its plan.
     let tables = unsafe { tables_of((*statement).plannedstmt) }?;
@@ -130,6 +129,7 @@ pub unsafe fn is_up_to_date(statement: *mut pg_sys::QueryDesc) -> Result<bool, R
 }
 
 /// SAFETY: `planned` is valid.
+#[allow(unsafe_code)]
 unsafe fn tables_of(
     planned: *mut pg_sys::PlannedStmt,
 ) -> Result<Vec<(ReplicatedTable, RowLogId)>, Report> {
@@ -143,6 +143,7 @@ unsafe fn tables_of(
 /// Whether PostgreSQL's triggers for foreign keys have written the query. The rows
 /// that it is about are in the log of the table whose change has fired them, which
 /// is rolled forward; what it locks is in [`super::references`].
+#[allow(unsafe_code)]
 unsafe fn is_of_foreign_key(statement: *mut pg_sys::QueryDesc) -> bool {
     // SAFETY: the text of a valid statement is null or a C string.
     let text = unsafe {
@@ -160,6 +161,7 @@ unsafe fn is_of_foreign_key(statement: *mut pg_sys::QueryDesc) -> bool {
 ///
 /// # Safety
 /// `statement` is a valid CopyStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before_copy(statement: *mut pg_sys::CopyStmt) -> Result<(), Report> {
     // SAFETY: `statement` is a valid CopyStmt, whose relation is null or a RangeVar.
     unsafe {

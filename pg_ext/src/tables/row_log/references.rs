@@ -4,7 +4,6 @@
 //! declares that in the log, and must not have missed its deletion; one that deletes a row declares that, and must not
 //! have missed a reference to it. Of two that have not seen each other the second is refused. Many may refer to the
 //! same row at a time, and change columns of it that are in no unique key.
-#![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
 
@@ -55,6 +54,7 @@ impl References {
     ///
     /// # Safety
     /// `relation` is open and locked.
+    #[allow(unsafe_code)]
     pub unsafe fn of(relation: pg_sys::Relation) -> Result<Self, Report> {
         let mut references = References { own: Vec::new(), of_others: Vec::new() };
         // SAFETY: `relation` is open and locked; lists of the relation cache are read before anything else may change
@@ -91,6 +91,7 @@ impl References {
     ///
     /// # Safety
     /// A slot with a row of the relation.
+    #[allow(unsafe_code)]
     pub unsafe fn record(&self, slot: *mut pg_sys::TupleTableSlot, referred: &mut Referred) {
         if self.own.is_empty() && self.of_others.is_empty() {
             return;
@@ -147,6 +148,7 @@ fn is_gone(hash: u64) -> u64 {
 }
 
 /// Copies a relation's foreign keys, since the relation cache may be rebuilt while they are used.
+#[allow(unsafe_code)]
 unsafe fn keys_of(relation: pg_sys::Relation) -> Vec<pg_sys::ForeignKeyCacheInfo> {
     // SAFETY: the relation is open.
     unsafe {
@@ -156,6 +158,7 @@ unsafe fn keys_of(relation: pg_sys::Relation) -> Vec<pg_sys::ForeignKeyCacheInfo
 }
 
 /// A key by some columns of `relation`, known by the name of its constraint.
+#[allow(unsafe_code)]
 unsafe fn reference(
     relation: pg_sys::Relation,
     key: &pg_sys::ForeignKeyCacheInfo,

@@ -2,7 +2,6 @@
 //!
 //! The counter itself is PostgreSQL's sequence. One lock separates drawing values (shared) from installing a new block
 //! (exclusive), so a value that is drawn under it belongs to the block that was checked.
-#![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
@@ -13,6 +12,7 @@ use pgrx::prelude::*;
 
 /// The blocks of this node's sequences.
 // SAFETY: atomics; all zeroes is a free slot.
+#[allow(unsafe_code)]
 pub static SLOTS: Shared<Slot> = unsafe { Shared::zeroed(c"shardman sequences", || COUNT) };
 /// Separates drawing values from installing a new block.
 pub static LOCK: SharedLock = SharedLock::new(c"shardman sequences");
@@ -40,6 +40,7 @@ pub struct Slot {
 struct Held(*mut pg_sys::LWLock);
 
 impl Held {
+    #[allow(unsafe_code)]
     fn take(mode: pg_sys::LWLockMode::Type) -> Self {
         let lock = LOCK.as_ptr();
         // SAFETY: the lock is allocated at start-up, before any backend runs statements.
@@ -48,6 +49,7 @@ impl Held {
     }
 
     /// Releases the lock. `Drop` cannot do this, because an error has released it already.
+    #[allow(unsafe_code)]
     fn release(self) {
         // SAFETY: taken in `take`, and no error has come between.
         unsafe { pg_sys::LWLockRelease(self.0) }
@@ -78,6 +80,7 @@ pub fn draw(
     value
 }
 
+#[allow(unsafe_code)]
 fn file_of(rel: pg_sys::Oid) -> u32 {
     // SAFETY: the sequence is locked for drawing or setting, and an open relation has its pg_class row.
     unsafe {
@@ -94,6 +97,7 @@ fn is_of(slot: &Slot, rel: pg_sys::Oid, id: SequenceId, file: u32) -> bool {
 /// Installs a block of `count` values; `begin` puts PostgreSQL's sequence where the block begins, under the lock and
 /// without waiting for heavyweight locks. That is on disk before a value is drawn: a server restored from its WAL shows
 /// which values may be in use.
+#[allow(unsafe_code)]
 pub fn install(
     rel: pg_sys::Oid,
     id: SequenceId,
@@ -132,7 +136,7 @@ pub fn discard(id: SequenceId) {
 }
 
 /// Discards all blocks. A node that is marked as down does not hear of `setval`, which makes a block void.
-pub fn give_up_blocks() {
+pub fn discard_all_blocks() {
     discard_where(|_| true);
 }
 

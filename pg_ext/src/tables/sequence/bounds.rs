@@ -1,5 +1,4 @@
 //! Reads the bounds of a sequence from PostgreSQL's catalogue.
-#![allow(unsafe_code)]
 
 use cluster::metadata::SequenceBounds;
 use pg::Report;
@@ -21,6 +20,7 @@ struct SequenceRow {
 }
 
 /// The bounds that are in force on this node.
+#[allow(unsafe_code)]
 pub fn bounds_of(sequence: &ManagedSequence) -> Result<SequenceBounds, Report> {
     // SAFETY: a syscache lookup; the row is read before it is given back.
     unsafe {

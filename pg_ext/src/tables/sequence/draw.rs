@@ -1,5 +1,4 @@
 //! `nextval` of a managed sequence.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -31,6 +30,7 @@ thread_local! {
 }
 
 /// `shardman.nextval(regclass)`: what PostgreSQL's own is replaced by.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn nextval(rel: pg_sys::Oid, fcinfo: pg_sys::FunctionCallInfo) -> i64 {
     // SAFETY: the function manager keeps the call's data valid until it returns.
@@ -78,6 +78,7 @@ fn given_values() -> TableIterator<'static, (name!(rel, pg_sys::Oid), name!(last
     TableIterator::new(read_given_values().or_raise())
 }
 
+#[allow(unsafe_code)]
 fn read_given_values() -> Result<Vec<(pg_sys::Oid, i64)>, Report> {
     let known = registry()?;
     if known.has_no_sequences() {
@@ -122,6 +123,7 @@ pub fn take_value(sequence: &ManagedSequence, bounds: &SequenceBounds) -> Result
 }
 
 /// Calls PostgreSQL's own `nextval`.
+#[allow(unsafe_code)]
 fn native(rel: pg_sys::Oid, checks_permissions: bool) -> i64 {
     // SAFETY: a guarded call of a function that takes any OID.
     unsafe { pg_sys::ffi::pg_guard_ffi_boundary(|| raw::nextval_internal(rel, checks_permissions)) }
@@ -129,6 +131,7 @@ fn native(rel: pg_sys::Oid, checks_permissions: bool) -> i64 {
 
 /// Takes the lock that PostgreSQL's nextval takes itself, once a transaction: it must not be awaited under a
 /// lightweight lock. It conflicts with ALTER and DROP.
+#[allow(unsafe_code)]
 fn lock(rel: pg_sys::Oid) {
     let mine = (rel, compat::local_transaction_id());
     if LOCKED.get() == mine {
@@ -145,6 +148,7 @@ fn lock(rel: pg_sys::Oid) {
     LOCKED.set(mine);
 }
 
+#[allow(unsafe_code)]
 fn check_privileges(rel: pg_sys::Oid) -> Result<(), Report> {
     // SAFETY: syscache lookups; a palloc'd name or null.
     let (allowed, name) = unsafe {
@@ -160,6 +164,7 @@ fn check_privileges(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 /// Takes a new block, unless somebody else on this node just has.
+#[allow(unsafe_code)]
 fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
     let rel = sequence.rel;
     let mode = pg_sys::ExclusiveLock as i32;
@@ -182,6 +187,7 @@ fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
 }
 
 /// Calls PostgreSQL's own `setval` as the extension's owner: a user who may draw values may lack the privilege.
+#[allow(unsafe_code)]
 pub fn set_native(rel: pg_sys::Oid, value: i64, is_called: bool) {
     let _acting = ActingAs::owner_of_the_catalogs();
     // SAFETY: a guarded call of a function of (oid, bigint, boolean).

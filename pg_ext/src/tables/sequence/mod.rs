@@ -20,7 +20,7 @@ mod identity;
 mod set;
 mod support;
 
-pub use blocks::{LOCK, SLOTS, give_up_blocks};
+pub use blocks::{LOCK, SLOTS, discard_all_blocks};
 pub use bounds::bounds_of;
 pub use copy::{at_subtransaction, at_transaction, before_copy};
 pub use draw::take_value;

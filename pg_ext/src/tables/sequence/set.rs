@@ -1,5 +1,4 @@
 //! `setval` of a managed sequence: every node continues from the new value.
-#![allow(unsafe_code)]
 
 use cluster::metadata::{MetadataCommand, SequenceBlock};
 use pg::locks::lock_relation;
@@ -24,6 +23,7 @@ fn setval_is_called(rel: pg_sys::Oid, value: i64, is_called: bool) -> i64 {
     set(rel, value, is_called).or_raise()
 }
 
+#[allow(unsafe_code)]
 fn set(rel: pg_sys::Oid, value: i64, is_called: bool) -> Result<i64, Report> {
     lock_relation(rel, pg_sys::RowExclusiveLock);
     let known = registry()?;
@@ -42,6 +42,7 @@ fn set(rel: pg_sys::Oid, value: i64, is_called: bool) -> Result<i64, Report> {
     Ok(value)
 }
 
+#[allow(unsafe_code)]
 fn set_managed(sequence: &ManagedSequence, value: i64, is_called: bool) -> Result<(), Report> {
     let rel = sequence.rel;
     // SAFETY: syscache lookups; a palloc'd name or null; these raise what PostgreSQL's own setval raises.

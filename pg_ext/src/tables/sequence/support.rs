@@ -9,7 +9,6 @@
 //! `catalog_sql` enters it into pg_proc without a dependency, which would make
 //! built-in functions part of the extension; so it is taken out again by hand
 //! when the extension is dropped.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::c_void;
@@ -37,6 +36,7 @@ pub fn our_nextval() -> Option<pg_sys::Oid> {
     our_functions().map(|ours| ours.nextval)
 }
 
+#[allow(unsafe_code)]
 fn our_functions() -> Option<Functions> {
     if let Some(ours) = FUNCTIONS.get()
         // SAFETY: a syscache lookup that finds nothing for a function that is gone.
@@ -56,6 +56,7 @@ fn our_functions() -> Option<Functions> {
     Some(found)
 }
 
+#[allow(unsafe_code)]
 fn function(name: &std::ffi::CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oid> {
     // SAFETY: a list of two strings in the current context; missing_ok.
     let oid = unsafe {
@@ -67,6 +68,7 @@ fn function(name: &std::ffi::CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::
     (oid != pg_sys::InvalidOid).then_some(oid)
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_sequence_support_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -75,6 +77,7 @@ pub extern "C-unwind" fn pg_finfo_sequence_support_wrapper() -> &'static pg_sys:
 }
 
 /// `shardman.sequence_support(internal)`.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn sequence_support_wrapper(
@@ -91,6 +94,7 @@ pub unsafe extern "C-unwind" fn sequence_support_wrapper(
 }
 
 /// Returns the call that replaces PostgreSQL's; null if it stays, and for other kinds of requests.
+#[allow(unsafe_code)]
 unsafe fn simplify(request: *mut pg_sys::Node) -> Result<*mut pg_sys::Node, Report> {
     let nothing = std::ptr::null_mut();
     // SAFETY: casts follow the tags.
@@ -119,6 +123,7 @@ unsafe fn simplify(request: *mut pg_sys::Node) -> Result<*mut pg_sys::Node, Repo
 }
 
 /// Whether the sequence is managed, can become so, or is known only when the call runs.
+#[allow(unsafe_code)]
 unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
     // SAFETY: a valid call of a function whose first argument is a regclass.
     unsafe {

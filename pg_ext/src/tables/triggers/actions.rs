@@ -82,7 +82,7 @@ unsafe fn check(
             pg_sys::bms_is_member(own - pg_sys::FirstLowInvalidHeapAttributeNumber, assigned)
         };
         let relation = pg_sys::RelationIdGetRelation(table);
-        let triggers = (*relation).trigdesc.as_ref().map_or(&[][..], |it| fdw::of_description(it));
+        let triggers = (*relation).trigdesc.as_ref().map_or(&[][..], |it| fdw::triggers_in(it));
         let missed = triggers.iter().filter(|it| is_for_statement(it, command)).find(|it| {
             let columns = fdw::columns_of(it);
             command == CmdType::CMD_DELETE || columns.is_empty() || columns.iter().any(is_assigned)

@@ -53,7 +53,7 @@ pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigge
     // SAFETY: `table` is open; the description has as many triggers as it says.
     unsafe {
         let Some(triggers) = (*table).trigdesc.as_ref() else { return null_mut() };
-        let all = fdw::of_description(triggers);
+        let all = fdw::triggers_in(triggers);
         match all.iter().find(|it| it.tgoid == trigger && it.tgdeferrable) {
             Some(found) => found,
             None => null_mut(),
@@ -65,7 +65,7 @@ pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigge
 ///
 /// # Safety
 /// In a trigger's call at the end of a statement; `trigger` is one of the open `table`.
-pub unsafe fn put_off(table: pg_sys::Relation, trigger: *const Trigger, change: Change) {
+pub unsafe fn defer(table: pg_sys::Relation, trigger: *const Trigger, change: Change) {
     const ALWAYS: c_char = b'A' as c_char;
     const PLAIN: c_char = pg_sys::RELKIND_RELATION as c_char;
     // SAFETY: `trigger` belongs to the open `table`. What is made here is read by the call alone, which looks at the

@@ -2,7 +2,6 @@
 //!
 //! That node fires those which reach further than their row. PostgreSQL opens a range when its first row comes, too
 //! late to switch its triggers off: so their calls are skipped.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -25,10 +24,11 @@ pub fn forget() {
 ///
 /// # Safety
 /// The leaf is open.
-pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Report> {
+#[allow(unsafe_code)]
+pub unsafe fn record_target(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), Report> {
     // SAFETY: `leaf` is open, and its description has `numtriggers` triggers.
     let (rel, triggers) =
-        unsafe { ((*leaf).rd_id, (*leaf).trigdesc.as_ref().map(|it| fdw::of_description(it))) };
+        unsafe { ((*leaf).rd_id, (*leaf).trigdesc.as_ref().map(|it| fdw::triggers_in(it))) };
     // At the commit nothing tells which statement a call is for.
     if triggers.unwrap_or_default().iter().any(|it| it.tgdeferrable && fired.has(it)) {
         return Err(Report::not_supported(
@@ -58,7 +58,8 @@ pub unsafe fn note(leaf: pg_sys::Relation, fired: FiredBySender) -> Result<(), R
 ///
 /// # Safety
 /// `data` belongs to a running call of a partition's trigger.
-pub unsafe fn passed_over(data: &TriggerData) -> Option<HeapTuple> {
+#[allow(unsafe_code)]
+pub unsafe fn row_if_skipped(data: &TriggerData) -> Option<HeapTuple> {
     let (leaf, fired) = FIRED.get()?;
     // SAFETY: `data` has a trigger and an open relation; a partition has a parent.
     let is_fired = unsafe {

@@ -1,5 +1,4 @@
 //! The changes of unique keys that running statements have made, until they are flushed.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -109,7 +108,7 @@ pub fn leave_to_statement() {
 }
 
 /// Whether the statement that ends has changes to flush.
-pub fn are_noted() -> bool {
+pub fn has_pending_changes() -> bool {
     PENDING.with_borrow(|queues| queues.iter().any(Queue::is_due)) || deferral::are_due()
 }
 
@@ -179,6 +178,7 @@ pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>,
 }
 
 /// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
     use XactEvent::{
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
@@ -208,6 +208,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_subtransaction(
     event: SubXactEvent::Type,
     mine: SubTransactionId,

@@ -3,10 +3,9 @@
 //! The row's entry is written ahead of it, unless it is there. If it is, DO NOTHING leaves the row out. DO
 //! UPDATE locks the rival and gives the row its distribution columns: so the two meet in one partition, where
 //! PostgreSQL does the rest.
-#![allow(unsafe_code)]
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::identifier::quote_identifier;
 use pg::guc::with_settings;
@@ -23,11 +22,7 @@ use super::key::{Key, keys_of};
 use super::lookup::for_plans_only;
 use super::{claims, queries};
 use crate::catalog::ActingAs;
-
-/// How long ON CONFLICT waits for the row of a unique key's entry: the two commit a moment apart on different nodes.
-const UNIQUE_CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often ON CONFLICT checks whether the entry of a unique key and its row agree.
-const UNIQUE_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+use crate::timeouts::{UNIQUE_CONFLICT_POLL_INTERVAL, UNIQUE_CONFLICT_TIMEOUT};
 
 /// What a statement does in a conflict.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,6 +38,7 @@ pub enum Action {
     NothingInside,
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_arbitrate_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -52,6 +48,7 @@ pub extern "C-unwind" fn pg_finfo_arbitrate_wrapper() -> &'static pg_sys::Pg_fin
 
 /// The row that is to be inserted; NULL for none. Plans call it with the row that is proposed, its table, an
 /// [`Action`] and the arbiters' indexes. It is declared with one argument that users cannot give.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn arbitrate_wrapper(call: FunctionCallInfo) -> Datum {
@@ -64,6 +61,7 @@ pub unsafe extern "C-unwind" fn arbitrate_wrapper(call: FunctionCallInfo) -> Dat
 }
 
 /// SAFETY: a call by the function manager.
+#[allow(unsafe_code)]
 unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
     // SAFETY: `call` comes from the function manager, and has `nargs` arguments.
     let (arguments, statement) =
@@ -160,6 +158,7 @@ fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
 
 /// Whether the row of a computed key's entry is there though policies hide it from [`has_row`]. The
 /// owner computes the key, so the user's search path must not count.
+#[allow(unsafe_code)]
 fn has_hidden_row(key: &Key, entry: &Entry) -> Result<bool, Report> {
     // SAFETY: the statement has locked the table.
     if !key.is_computed || !unsafe { (*pgrx::PgRelation::open(key.rel).rd_rel).relrowsecurity } {
@@ -206,6 +205,7 @@ fn query_for_row(key: &Key, entry: &Entry, locking: &str) -> Result<String, Repo
 /// A row with the distribution columns of another one.
 ///
 /// SAFETY: a row of the key's table, and its descriptor.
+#[allow(unsafe_code)]
 unsafe fn with_distribution_of(
     key: &Key,
     rival: &Entry,

@@ -1,5 +1,4 @@
 //! Creates and drops the entry tables and triggers of unique keys, by ordinary statements.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -17,10 +16,10 @@ use super::entry::{Entry, entry_of, row_of};
 use super::flush::{self, Names, Written};
 use super::key::{Column, Key, SCHEMA, as_owner, keys_of};
 use crate::catalog::key_types::check_key_type;
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries, ranges, registry, replica_levels};
-use crate::partitions::lookup::find;
 use crate::schema_change;
-use crate::schema_change::switched::note_switch;
+use crate::schema_change::cutover_record::record_cutover;
 use crate::txn::statement_snapshot::with_latest_rows;
 
 /// Rows that are read at a time when a key is made.
@@ -125,6 +124,7 @@ impl KeyTrigger {
 }
 
 /// Whether the schema of the keys' tables is there: the extension makes it, from release 0.2.0 on.
+#[allow(unsafe_code)]
 pub fn has_schema() -> bool {
     // SAFETY: a syscache lookup.
     let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_unique".as_ptr(), true) };
@@ -154,7 +154,7 @@ pub fn computes_key_from(rel: Oid, types: &[Oid]) -> Result<bool, Report> {
 }
 
 /// Sets up enforcement for a table's new keys. The transaction has created them, and blocks writers of the table.
-pub fn keep_new_keys(rel: Oid) -> Result<(), Report> {
+pub fn enforce_new_keys(rel: Oid) -> Result<(), Report> {
     if !has_keys(rel)? {
         return Ok(());
     }
@@ -190,6 +190,7 @@ fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
 }
 
 /// A superuser writes the values of keys, and must not run the checks of a user's domain.
+#[allow(unsafe_code)]
 fn may_hold_domains(type_oid: Oid) -> bool {
     // SAFETY: syscache lookups, which give no type for one of another kind.
     let (kind, parts) = unsafe {
@@ -201,6 +202,7 @@ fn may_hold_domains(type_oid: Oid) -> bool {
         || parts.into_iter().any(|part| part != pg_sys::InvalidOid && may_hold_domains(part))
 }
 
+#[allow(unsafe_code)]
 fn create_entry_table(mut key: Key) -> Result<(), Report> {
     let registry = registry()?;
     let Some(table) = registry.table_of(key.rel) else { return Ok(()) };
@@ -242,7 +244,7 @@ fn create_entry_table(mut key: Key) -> Result<(), Report> {
     if is_new {
         return fill(&key);
     }
-    note_switch(&key.kept_in)?;
+    record_cutover(&key.kept_in)?;
     with_latest_rows(&[key.rel], || fill(&key))
 }
 
@@ -252,9 +254,10 @@ fn free_name(key: &str, table: u64) -> String {
     let first = format!("{}_{table}", if is_plain { key } else { "key" });
     let mut names =
         std::iter::once(first.clone()).chain((1..).map(|number| format!("{first}_{number}")));
-    names.find(|name| find(SCHEMA, name).is_none()).unwrap_or_default()
+    names.find(|name| find_by_name(SCHEMA, name).is_none()).unwrap_or_default()
 }
 
+#[allow(unsafe_code)]
 fn clause(name: &str, column: &Column) -> String {
     let flags = (pg_sys::FORMAT_TYPE_TYPEMOD_GIVEN | pg_sys::FORMAT_TYPE_FORCE_QUALIFY) as u16;
     // SAFETY: palloc'd names of a type and a collation that exist.
@@ -277,6 +280,7 @@ fn create_row_trigger(index: Oid, kept_in: &str) -> Result<(), Report> {
 
 /// Writes the entries of the rows that are there. The table's owner reads them and computes their keys, as for
 /// an index.
+#[allow(unsafe_code)]
 fn fill(key: &Key) -> Result<(), Report> {
     let (names, owner) = (Names::of_new(key), owner_of(key.rel));
     let _written = Written::begin(&names);
@@ -329,7 +333,7 @@ pub fn after_truncate(rel: Oid, kept_in: &str) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         Spi::run(&format!("TRUNCATE {SCHEMA}.{}", quote_identifier(kept_in)))?;
     }
-    let entries = find(SCHEMA, kept_in);
+    let entries = find_by_name(SCHEMA, kept_in);
     keys_of(rel)?.iter().filter(|key| Some(key.entries) == entries).try_for_each(|key| fill(key))
 }
 

@@ -1,5 +1,4 @@
 //! Flushes recorded changes to the tables of unique keys, at the end of a statement.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashSet};
@@ -71,7 +70,7 @@ pub fn end_statement(statement: pg_sys::MemoryContext) {
 }
 
 /// Flushes the keys that the ending statement has changed.
-pub fn write_down() -> Result<(), Report> {
+pub fn flush_statement() -> Result<(), Report> {
     if deferral::are_due() {
         changes::requeue_deferred();
     }
@@ -248,6 +247,7 @@ fn statement(key: &Key, operation: Operation, rows: &[&Entry]) -> String {
 }
 
 impl Names {
+    #[allow(unsafe_code)]
     fn of(key: &Key) -> Names {
         // SAFETY: syscache lookups; palloc'd texts or null.
         let (schema, table, columns) = unsafe {
@@ -299,6 +299,7 @@ impl Drop for Written<'_> {
 ///
 /// # Safety
 /// `report` is a copy of the open report, about a violated constraint.
+#[allow(unsafe_code)]
 pub unsafe fn rewrite_constraint_names(report: &ErrorData) {
     const SCHEMA_NAME: c_int = b's' as c_int;
     const TABLE_NAME: c_int = b't' as c_int;
@@ -335,6 +336,7 @@ pub unsafe fn rewrite_constraint_names(report: &ErrorData) {
 /// The text with the first `old` replaced; `None` if there is none.
 ///
 /// SAFETY: null or a C string.
+#[allow(unsafe_code)]
 unsafe fn replaced(text: *const c_char, old: &CStr, new: &CStr) -> Option<*const c_char> {
     // SAFETY: `text` is null or a C string; what is built is allocated where the report's copy is.
     unsafe {

@@ -1,5 +1,4 @@
 //! A key as its index and its trigger describe it.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -13,8 +12,8 @@ use pg::{Report, syscache};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries, registry};
-use crate::partitions::lookup::find;
 
 /// The schema of the tables that hold the values of keys.
 pub const SCHEMA: &str = "shardman_unique";
@@ -71,6 +70,7 @@ thread_local! {
 }
 
 /// The keys of a table that is locked.
+#[allow(unsafe_code)]
 pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
     // SAFETY: the triggers are copied while the table is open, and there are as many as it says.
     unsafe {
@@ -83,7 +83,7 @@ pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
                 && text_of(pg_sys::get_namespace_name(pg_sys::get_func_namespace(trigger.tgfoid)))
                     == "shardman"
         };
-        let all = triggers.as_ref().map(|it| fdw::of_description(it));
+        let all = triggers.as_ref().map(|it| fdw::triggers_in(it));
         all.unwrap_or_default().iter().filter(is_ours).map(|it| key_of(rel, it)).collect()
     }
 }
@@ -92,13 +92,14 @@ pub fn keys_of(rel: Oid) -> Result<Vec<Rc<Key>>, Report> {
 ///
 /// # Safety
 /// A trigger of the table, or its copy on a partition.
+#[allow(unsafe_code)]
 pub unsafe fn key_of(rel: Oid, trigger: &pg_sys::Trigger) -> Result<Rc<Key>, Report> {
     // SAFETY: syscache lookups by the trigger's name.
     let index =
         unsafe { pg_sys::get_relname_relid(trigger.tgname, pg_sys::get_rel_namespace(rel)) };
     // SAFETY: there are as many arguments as it says.
     let entries = (trigger.tgnargs > 0).then(|| unsafe { text_of(*trigger.tgargs) });
-    let entries = entries.and_then(|name| find(SCHEMA, &name));
+    let entries = entries.and_then(|name| find_by_name(SCHEMA, &name));
     let Some(entries) = entries.filter(|_| index != pg_sys::InvalidOid) else {
         return Err(damaged("Its index or the table with its values is gone."));
     };
@@ -112,6 +113,7 @@ pub unsafe fn key_of(rel: Oid, trigger: &pg_sys::Trigger) -> Result<Rc<Key>, Rep
 
 impl Key {
     /// Describes a key that has no table for its values yet.
+    #[allow(unsafe_code)]
     pub fn of_index(index: Oid) -> Result<Key, Report> {
         // SAFETY: the index has a collation for each column of its key, and an expression for each without a number. An
         // error leaves it to the transaction's end to close it.
@@ -173,6 +175,7 @@ fn is_initially_deferred(index: Oid) -> Result<bool, Report> {
 
 /// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's privileges, and what they set
 /// is undone.
+#[allow(unsafe_code)]
 pub fn as_owner<R>(rel: Oid, work: impl FnOnce() -> R) -> R {
     let _acting = ActingAs::restricted(owner_of(rel));
     // SAFETY: the level ends below, or with the transaction.
@@ -183,6 +186,7 @@ pub fn as_owner<R>(rel: Oid, work: impl FnOnce() -> R) -> R {
     value
 }
 
+#[allow(unsafe_code)]
 fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
     let registry = registry()?;
     let table = registry.table_of(rel).ok_or_else(|| damaged("The table is not sharded."))?;
@@ -201,6 +205,7 @@ fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
 }
 
 impl Column {
+    #[allow(unsafe_code)]
     fn new(number: i16, type_oid: Oid, collation: Oid) -> Result<Column, Report> {
         let (mut length, mut is_by_value) = (0, false);
         // SAFETY: the lookups take any OID, and write only to the two local variables.

@@ -1,5 +1,4 @@
 //! Finding the partition of a row by a unique key.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::c_char;
@@ -24,6 +23,7 @@ thread_local! {
 ///
 /// # Safety
 /// Null or a C string.
+#[allow(unsafe_code)]
 pub unsafe fn begin_planning(source: *const c_char) -> bool {
     // SAFETY: reads a variable of the backend.
     MAY_FIND.replace(!source.is_null() && source == unsafe { pg_sys::debug_query_string })
@@ -54,6 +54,7 @@ pub fn to_look_up(rel: Oid) -> Result<Vec<UniqueKey>, Report> {
         .collect()
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_find_by_unique_key_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -64,6 +65,7 @@ pub extern "C-unwind" fn pg_finfo_find_by_unique_key_wrapper() -> &'static pg_sy
 /// `shardman.find_by_unique_key()`: a distribution column of the row with these values; NULL if there
 /// is none. Plans call it with the table to look into, the place of the column, and the values. It is
 /// declared with one argument that users cannot give.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn find_by_unique_key_wrapper(call: FunctionCallInfo) -> Datum {
@@ -76,6 +78,7 @@ pub unsafe extern "C-unwind" fn find_by_unique_key_wrapper(call: FunctionCallInf
 }
 
 /// SAFETY: a call by the function manager.
+#[allow(unsafe_code)]
 unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
     // SAFETY: `call` has `nargs` arguments, of the types in its expression; SPI is connected while the result is copied
     // to the calling memory context.
@@ -104,6 +107,7 @@ unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
 /// The value of the rows that SPI has, in the caller's memory; and whether it is null, or there is none.
 ///
 /// SAFETY: SPI is connected.
+#[allow(unsafe_code)]
 unsafe fn only_value() -> Result<(Datum, bool), Report> {
     // SAFETY: SPI's table has `numvals` rows of one column.
     unsafe {
@@ -145,6 +149,7 @@ fn seen_twice() -> Report {
     .hint("Run the transaction again.")
 }
 
+#[allow(unsafe_code)]
 fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
     let condition = |number| {
         // SAFETY: a syscache lookup. The key's columns are the table's first.

@@ -26,14 +26,16 @@ mod statements;
 mod trigger;
 
 pub use arbiters::arbitrate_inserts;
-pub use changes::{are_noted, at_subtransaction, at_transaction, leave_to_statement};
+pub use changes::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use claims::is_arbitrating;
 pub use create::{
-    computes_key_from, has_keys, keep_new_keys, leave_out_triggers, rebuild,
+    computes_key_from, enforce_new_keys, has_keys, leave_out_triggers, rebuild,
     rebuild_after_truncate, tables_of_keys,
 };
-pub use flush::{end_statement, is_writing, rewrite_constraint_names, set_constraints, write_down};
+pub use flush::{
+    end_statement, flush_statement, is_writing, rewrite_constraint_names, set_constraints,
+};
 pub use key::equality_of;
 pub use lookup::{begin_planning, end_planning, to_look_up};
 pub use queries::{Sees, run_prepared_as};
-pub use statements::{Later, before, can_be_kept};
+pub use statements::{KeyMaintenance, before, can_enforce_new_keys};

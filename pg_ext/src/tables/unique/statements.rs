@@ -1,5 +1,4 @@
 //! Keeps the triggers and tables of keys in step with utility statements that create, rename or drop their indexes.
-#![allow(unsafe_code)]
 
 use pg::lists::{cells, list_of};
 use pg::relation::{check_owner, printed_name, relation_of, table_of_index};
@@ -10,7 +9,7 @@ use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 
 use super::create::{
-    KeyTrigger, drop_orphans, has_keys, has_schema, is_internal_ddl, keep_new_keys, key_triggers,
+    KeyTrigger, drop_orphans, enforce_new_keys, has_keys, has_schema, is_internal_ddl, key_triggers,
 };
 use super::flush::flush_table;
 use super::key::keys_of;
@@ -20,7 +19,7 @@ use crate::node::session_kind::is_node_session;
 use crate::settings;
 
 /// The work on keys that follows a utility statement.
-pub enum Later {
+pub enum KeyMaintenance {
     /// The statement creates this table.
     NewTable(*mut pg_sys::RangeVar),
     /// The statement changes a sharded table, which had these keys.
@@ -30,7 +29,7 @@ pub enum Later {
 }
 
 /// Whether the next statement may create keys without the distribution columns: this session will create their tables.
-pub fn can_be_kept() -> bool {
+pub fn can_enforce_new_keys() -> bool {
     is_user_statement() && settings::sync_schema()
 }
 
@@ -50,7 +49,8 @@ fn is_user_statement() -> bool {
 ///
 /// # Safety
 /// A valid utility statement.
-pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Report> {
+#[allow(unsafe_code)]
+pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<KeyMaintenance>, Report> {
     use pg_sys::NodeTag::*;
     // SAFETY: `statement` is a valid parse tree; the tags name the structs.
     unsafe {
@@ -61,12 +61,12 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
             T_ReindexStmt => (*statement.cast::<pg_sys::ReindexStmt>()).relation,
             T_CreateTrigStmt => (*statement.cast::<pg_sys::CreateTrigStmt>()).relation,
             T_CreateStmt if is_user_statement() => {
-                return Ok(Some(Later::NewTable(
+                return Ok(Some(KeyMaintenance::NewTable(
                     (*statement.cast::<pg_sys::CreateStmt>()).relation,
                 )));
             }
             T_DropStmt if is_user_statement() => return before_drop(statement.cast()).map(Some),
-            T_DropOwnedStmt if is_user_statement() => return Ok(Some(Later::DropLost)),
+            T_DropOwnedStmt if is_user_statement() => return Ok(Some(KeyMaintenance::DropLost)),
             _ => return Ok(None),
         };
         let rel = if is_user_statement() { relation_of(named).map(table_of_index) } else { None };
@@ -94,7 +94,7 @@ pub unsafe fn before(statement: *mut pg_sys::Node) -> Result<Option<Later>, Repo
             }
             _ => {}
         }
-        Ok(Some(Later::Table(rel, kept)))
+        Ok(Some(KeyMaintenance::Table(rel, kept)))
     }
 }
 
@@ -112,28 +112,31 @@ fn warn_of_computed_keys(rel: Oid, named: Option<Oid>) -> Result<(), Report> {
     Ok(())
 }
 
-impl Later {
+impl KeyMaintenance {
     /// Updates the triggers and tables of keys after the statement has run.
+    #[allow(unsafe_code)]
     pub fn run(&self) -> Result<(), Report> {
         transaction::next_command();
         let (rel, kept) = match self {
             // SAFETY: `name` belongs to the statement, which is still running.
-            Later::NewTable(name) => (unsafe { relation_of(*name) }, &[][..]),
-            Later::Table(rel, kept) => (Some(*rel), &kept[..]),
-            Later::DropLost => return drop_orphans(),
+            KeyMaintenance::NewTable(name) => (unsafe { relation_of(*name) }, &[][..]),
+            KeyMaintenance::Table(rel, kept) => (Some(*rel), &kept[..]),
+            KeyMaintenance::DropLost => return drop_orphans(),
         };
         // Another table may have taken its place.
         let Some(rel) = sharded(rel)? else { return Ok(()) };
         // Other transactions may have changed keys while the statement waited for its turn.
-        for now in
-            if matches!(self, Later::Table(..)) { key_triggers(Some(rel))? } else { Vec::new() }
-        {
+        for now in if matches!(self, KeyMaintenance::Table(..)) {
+            key_triggers(Some(rel))?
+        } else {
+            Vec::new()
+        } {
             kept.iter()
                 .find(|it| it.triggers() == now.triggers())
                 .unwrap_or(&now)
                 .follow_index()?;
         }
-        keep_new_keys(rel)
+        enforce_new_keys(rel)
     }
 }
 
@@ -146,6 +149,7 @@ fn sharded(rel: Option<Oid>) -> Result<Option<Oid>, Report> {
 /// dropped, and rebuilt if their indexes are. Returns the other keys.
 ///
 /// SAFETY: a valid ALTER TABLE of `rel`.
+#[allow(unsafe_code)]
 unsafe fn release_columns(
     statement: *mut pg_sys::AlterTableStmt,
     rel: Oid,
@@ -169,12 +173,13 @@ unsafe fn release_columns(
 }
 
 /// SAFETY: a valid DropStmt.
-unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<Later, Report> {
+#[allow(unsafe_code)]
+unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<KeyMaintenance, Report> {
     // SAFETY: `statement` is a valid parse tree; a trigger is named by a list of strings: its table's name, then its
     // own.
     unsafe {
         if (*statement).removeType != pg_sys::ObjectType::OBJECT_TRIGGER {
-            return Ok(Later::DropLost);
+            return Ok(KeyMaintenance::DropLost);
         }
         for names in cells::<pg_sys::List>((*statement).objects) {
             let mut names: Vec<_> = cells::<pg_sys::String>(names).collect();
@@ -184,7 +189,7 @@ unsafe fn before_drop(statement: *mut pg_sys::DropStmt) -> Result<Later, Report>
             }
         }
     }
-    Ok(Later::DropLost)
+    Ok(KeyMaintenance::DropLost)
 }
 
 /// Refuses to drop, rename or replace a trigger that enforces a key.

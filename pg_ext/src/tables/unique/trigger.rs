@@ -1,5 +1,4 @@
 //! `shardman.keep_unique()`: the trigger that records changes.
-#![allow(unsafe_code)]
 
 use pg::Report;
 use pg::session::trigger_depth;
@@ -15,6 +14,7 @@ use super::{claims, create, flush};
 /// The number of pending changes at which a key is flushed early, if all are insertions.
 const MAX_PENDING_CHANGES: usize = 10_000;
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_keep_unique_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -23,6 +23,7 @@ pub extern "C-unwind" fn pg_finfo_keep_unique_wrapper() -> &'static pg_sys::Pg_f
 }
 
 /// AFTER each row that changes, and AFTER TRUNCATE.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_unique_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
@@ -32,6 +33,7 @@ pub unsafe extern "C-unwind" fn keep_unique_wrapper(call: pg_sys::FunctionCallIn
 }
 
 /// SAFETY: a call by the function manager.
+#[allow(unsafe_code)]
 unsafe fn record_change(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
     // SAFETY: `call` comes from the function manager; the context of a trigger's call is its TriggerData.
     unsafe {

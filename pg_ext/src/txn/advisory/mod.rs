@@ -10,7 +10,6 @@
 //!
 //! With `shardman.global_advisory_locks` they take the place of PostgreSQL's functions.
 //! Those have a planner support function that replaces the calls.
-#![allow(unsafe_code)]
 
 mod held;
 
@@ -84,6 +83,7 @@ fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
     held::remove(lock).map_or_else(|| Ok(lock.release_here()), Held::release).or_raise()
 }
 
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn release_advisory_locks() {
     release_all().or_raise();
@@ -124,6 +124,7 @@ fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Repo
     taken.and(released).map(|_| false)
 }
 
+#[allow(unsafe_code)]
 fn in_rolled_back_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     // SAFETY: the subtransaction ends on every path, and the executor that has called this function gets
     // its memory context and resource owner back.
@@ -216,6 +217,7 @@ impl Lock {
         }
     }
 
+    #[allow(unsafe_code)]
     fn release_here(self) -> bool {
         // SAFETY: the tag is complete and outlives the call.
         unsafe { pg_sys::LockRelease(&self.tag(), self.mode(), true) }
@@ -235,6 +237,7 @@ impl Lock {
     }
 
     /// Takes the lock on this node. Returns false if it is not free and `waits` is false.
+    #[allow(unsafe_code)]
     fn acquire(self, is_session_level: bool, waits: bool) -> bool {
         // SAFETY: the tag is complete and outlives the call.
         let outcome =
@@ -247,6 +250,7 @@ impl Lock {
         mode as i32
     }
 
+    #[allow(unsafe_code)]
     fn tag(self) -> pg_sys::LOCKTAG {
         pg_sys::LOCKTAG {
             // SAFETY: `MyDatabaseId` does not change after the backend has started.
@@ -260,6 +264,7 @@ impl Lock {
     }
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pg_finfo_advisory_support_wrapper() -> &'static pg_sys::Pg_finfo_record {
@@ -268,6 +273,7 @@ pub extern "C-unwind" fn pg_finfo_advisory_support_wrapper() -> &'static pg_sys:
 }
 
 /// `shardman.advisory_support(internal)`.
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn advisory_support_wrapper(
@@ -283,6 +289,7 @@ pub unsafe extern "C-unwind" fn advisory_support_wrapper(
 }
 
 /// The call of shardman's function that replaces a call of PostgreSQL's; null to keep that call.
+#[allow(unsafe_code)]
 unsafe fn replace(request: *mut pg_sys::Node) -> *mut pg_sys::Node {
     const PREFIX: &[u8] = b"pg_";
     let nothing = std::ptr::null_mut();

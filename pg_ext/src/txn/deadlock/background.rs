@@ -1,5 +1,4 @@
 //! The deadlock detector of a node. It searches the cluster when a transaction waits here.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -14,22 +13,16 @@ use pgrx::prelude::*;
 use super::round::{Observers, Round};
 use super::victim::waiting_since;
 use crate::catalog;
-use crate::node::backend_slot::{self, Place, places};
+use crate::node::backend_slot::{self, BackendSlot, backend_slots};
 use crate::node::identity::my_identity_if_any;
 use crate::node::worker;
+use crate::timeouts::{
+    DEADLOCK_CONNECTION_IDLE_TIMEOUT, DEADLOCK_DDL_RECHECK_INTERVAL, DEADLOCK_MAX_RECHECK_INTERVAL,
+    DEADLOCK_POLL_INTERVAL, DEADLOCK_RECHECK_INTERVAL,
+};
 
-/// How often the deadlock detector scans this node's own lock waits, which only reads an array.
-const DEADLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The first interval between two deadlock searches for one wait. It doubles each time: a node may not have answered.
-const DEADLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest interval between two deadlock searches for one wait.
-const DEADLOCK_MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(16);
-/// The interval between deadlock searches during a schema change: half the length of its attempts to lock a table.
-const DEADLOCK_DDL_RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Longer than any attempt of a schema change to lock a table, in microseconds.
 const DDL_ATTEMPT_LIMIT_MICROS: i64 = 1_000_000;
-/// The deadlock detector closes its connections when nothing has waited for this long.
-const DEADLOCK_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A wait for a lock: process id, and since when.
 type Wait = (i32, i64);
@@ -53,6 +46,7 @@ pub fn register() {
     worker::register("shardman deadlock detector", "shardman_deadlock_main");
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
@@ -104,6 +98,7 @@ fn detect_deadlocks() {
     }
 }
 
+#[allow(unsafe_code)]
 fn deadlock_timeout() -> Duration {
     // SAFETY: only this process's main thread writes the setting.
     Duration::from_millis(u64::try_from(unsafe { pg_sys::DeadlockTimeout }).unwrap_or(0))
@@ -111,20 +106,23 @@ fn deadlock_timeout() -> Duration {
 
 /// The waits of this node's distributed transactions that have gone on for some time, and for how long. Raises no error
 /// and takes no lock.
+#[allow(unsafe_code)]
 fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
     let mut found = Vec::new();
     // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
     unsafe {
         let now = pg_sys::GetCurrentTimestamp() + EPOCH;
         let processes = (*pg_sys::ProcGlobal).allProcs;
-        for at in 0..places().len() {
+        for at in 0..backend_slots().len() {
             let process = processes.add(at);
             if (*process).databaseId != pg_sys::MyDatabaseId {
                 continue;
             }
-            let place = places().get(compat::process_number(process));
+            let place = backend_slots().get(compat::process_number(process));
             // What such a transaction holds and what it waits for are seldom on one server.
-            if let Some(since) = place.and_then(Place::schema_since).filter(|since| *since != 0) {
+            if let Some(since) =
+                place.and_then(BackendSlot::schema_since).filter(|since| *since != 0)
+            {
                 let waited = Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
                 if waited >= timeout {
                     found.push((((*process).pid, since), waited));
@@ -145,7 +143,9 @@ fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
             }
             let leader = (*process).lockGroupLeader;
             let worker_of = if leader.is_null() { process } else { leader };
-            let Some(place) = places().get(compat::process_number(worker_of)) else { continue };
+            let Some(place) = backend_slots().get(compat::process_number(worker_of)) else {
+                continue;
+            };
             let transaction = compat::transaction_of(worker_of);
             if place.serves((*worker_of).pid).is_some()
                 || !place.coordinates(transaction).is_empty()
@@ -186,7 +186,7 @@ fn search(observers: &mut Observers) -> Result<Search, Report> {
         return Ok(Search { errors: first.errors, is_during_ddl });
     }
     let second = round(observers)?;
-    let graph = graph.standing(&WaitGraph::join(&second.reports));
+    let graph = graph.confirmed_by(&WaitGraph::join(&second.reports));
     let Some(identity) = my_identity_if_any()? else { return Ok(Search::default()) };
     let mut deadlocks = graph.deadlocks();
     deadlocks.retain(|deadlock| graph.may_end(deadlock, identity.node_id, before_any_try));

@@ -11,4 +11,4 @@ mod victim;
 pub use background::register;
 pub use round::Observers;
 pub use sql::set_coordinator;
-pub use victim::{give_way, has_asked_log, rewrite_cancel_error};
+pub use victim::{cancel_statement, has_asked_log, rewrite_cancel_error};

@@ -16,13 +16,8 @@ use crate::catalog::{Member, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
+use crate::timeouts::{STATUS_CONNECT_TIMEOUT, STATUS_QUERY_TIMEOUT, STATUS_RETRY_INTERVAL};
 
-/// How long a node may take to answer a status query, such as the deadlock detector's.
-const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for opening a connection for status queries, which on a busy node takes longer than an answer.
-const STATUS_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long status queries skip a node that did not answer, so that deadlocks among the others are not delayed.
-const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The query for a node's locks.
 const LOCKS: &str = "SELECT shardman.local_locks()::pg_catalog.text";
 

@@ -1,5 +1,4 @@
 //! The SQL-callable functions of locks and deadlocks.
-#![allow(unsafe_code)]
 
 use std::time::Duration;
 
@@ -13,14 +12,9 @@ use serde_json::Value;
 use super::round::Observers;
 use super::victim;
 use crate::catalog::registry;
-use crate::node::backend_slot::{self, places};
+use crate::node::backend_slot::{self, backend_slots};
 use crate::rpc::node_session::wait_in_recv;
-
-/// The timeout for a node's report of its counters, transactions, moves or replicas.
-const ACTIVITY_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The timeout for a node's health and statistics, which take seconds with thousands of tables on a busy server.
-const HEALTH_REPORT_TIMEOUT: Duration = Duration::from_secs(8);
+use crate::timeouts::{ACTIVITY_REPORT_TIMEOUT, HEALTH_REPORT_TIMEOUT};
 
 /// Records the coordinator for which this session works. Only the other end of a node session may call it.
 #[pg_extern(sql = false)]
@@ -65,6 +59,7 @@ fn check_is_member(node: NodeId) -> Result<(), Report> {
 }
 
 /// For each backend in a transaction, the nodes that it has used and the coordinator for which it works.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 #[allow(clippy::type_complexity)]
 fn backend_places() -> TableIterator<
@@ -81,10 +76,12 @@ fn backend_places() -> TableIterator<
     // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
     unsafe {
         let processes = (*pg_sys::ProcGlobal).allProcs;
-        for at in 0..places().len() {
+        for at in 0..backend_slots().len() {
             let process = processes.add(at);
             let (pid, transaction) = ((*process).pid, compat::transaction_of(process));
-            let Some(place) = places().get(compat::process_number(process)) else { continue };
+            let Some(place) = backend_slots().get(compat::process_number(process)) else {
+                continue;
+            };
             if pid == 0 || transaction == 0 {
                 continue;
             }
@@ -103,12 +100,13 @@ fn backend_places() -> TableIterator<
 }
 
 /// Backends that wait for the DDL lock, and since when; 0 for the one that has it.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn schema_waits() -> TableIterator<'static, (name!(pid, i32), name!(since, i64))> {
     // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
-    let waits = (0..places().len()).filter_map(|at| unsafe {
+    let waits = (0..backend_slots().len()).filter_map(|at| unsafe {
         let process = (*pg_sys::ProcGlobal).allProcs.add(at);
-        let since = places().get(compat::process_number(process))?.schema_since()?;
+        let since = backend_slots().get(compat::process_number(process))?.schema_since()?;
         Some(((*process).pid, since))
     });
     TableIterator::new(waits.collect::<Vec<_>>())
@@ -123,6 +121,7 @@ fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
 /// What each node answers to a question about it; nodes that cannot be reached
 /// are left out with a WARNING. The questions are fixed: everyone may ask some, members of
 /// `pg_monitor` all.
+#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn on_all_nodes(
     question: &str,

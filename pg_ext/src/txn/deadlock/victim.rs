@@ -11,7 +11,7 @@ use pg::clock::EPOCH;
 use pg::compat::{self, raw};
 use pgrx::prelude::*;
 
-use crate::node::backend_slot::{LONGEST_DETAIL, cut, my_place, places};
+use crate::node::backend_slot::{LONGEST_DETAIL, backend_slots, cut, my_backend_slot};
 use crate::node::serving;
 use crate::txn::counters::note_deadlock;
 
@@ -35,8 +35,8 @@ pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
         let transaction = compat::transaction_of(process);
         // The leader of a parallel query stands for its workers' waits.
         let processes = (*pg_sys::ProcGlobal).allProcs;
-        let mut others = (0..places().len()).map(|at| processes.add(at));
-        let waits_for_schema = places()
+        let mut others = (0..backend_slots().len()).map(|at| processes.add(at));
+        let waits_for_schema = backend_slots()
             .get(compat::process_number(process))
             .is_some_and(|place| place.schema_since() == Some(since));
         let still_waits = waits_for_schema
@@ -50,7 +50,7 @@ pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
 }
 
 /// Cancels the statement of a process with 40001, to free its locks. False if another process is doing so already.
-pub fn give_way(pid: i32, detail: &str) -> bool {
+pub fn cancel_statement(pid: i32, detail: &str) -> bool {
     // SAFETY: finds the PGPROC or null; PGPROCs are never freed.
     unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
@@ -63,8 +63,11 @@ pub fn has_asked_log(pid: i32) -> bool {
     // SAFETY: the lookup returns null or a PGPROC, which is never freed.
     unsafe {
         let process = pg_sys::BackendPidGetProc(pid);
-        let place =
-            if process.is_null() { None } else { places().get(compat::process_number(process)) };
+        let place = if process.is_null() {
+            None
+        } else {
+            backend_slots().get(compat::process_number(process))
+        };
         place.is_some_and(|place| place.asked_log.load(Ordering::Acquire) != 0)
     }
 }
@@ -79,7 +82,9 @@ unsafe fn cancel_with_verdict(process: *mut pg_sys::PGPROC, since: i64, detail: 
         if transaction == 0 {
             return false;
         }
-        let Some(place) = places().get(compat::process_number(process)) else { return false };
+        let Some(place) = backend_slots().get(compat::process_number(process)) else {
+            return false;
+        };
         let verdict = &place.verdict;
         let state = verdict.state.load(Ordering::Acquire);
         let is_this = verdict.transaction.load(Ordering::Relaxed) == transaction
@@ -164,7 +169,7 @@ pub unsafe fn rewrite_cancel_error() {
 
 /// Consumes the verdict on this backend's running transaction, if any. Returns whether it is about a deadlock.
 fn take_verdict(detail: &mut [u8; LONGEST_DETAIL + 1]) -> Option<bool> {
-    let place = my_place()?;
+    let place = my_backend_slot()?;
     let verdict = &place.verdict;
     if verdict.state.load(Ordering::Acquire) != GIVEN {
         return None;

@@ -1,7 +1,7 @@
 //! Closing the gate, and opening it again with the transaction at the latest.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::txn::Closing;
 use pg::Report;
@@ -9,13 +9,11 @@ use pgrx::prelude::*;
 
 use super::memory::gate;
 use super::state::Hold;
+use crate::timeouts::GATE_CLOSE_POLL_INTERVAL;
 
 thread_local! {
     static HOLD: Cell<Option<Hold>> = const { Cell::new(None) };
 }
-
-/// How often a backend that closes the commit gate checks for expired leases.
-const GATE_CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Closes this node's gate and waits until nobody is inside and no decision of
 /// this node is half carried out. If that takes too long it is open again and

@@ -1,5 +1,4 @@
 //! Commits pass the gate: in at PRE_COMMIT, out when the second phase is over.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::c_void;
@@ -12,9 +11,7 @@ use super::close;
 use super::memory::gate;
 use super::state::Gate;
 use crate::catalog::database;
-
-/// How often a commit that waits at the closed commit gate checks for expired leases.
-const GATE_OPEN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::timeouts::GATE_OPEN_POLL_INTERVAL;
 
 thread_local! {
     static IS_INSIDE: Cell<bool> = const { Cell::new(false) };
@@ -24,11 +21,12 @@ thread_local! {
 
 /// Exempts this process from the gate. It is for workers that write nothing that a snapshot of the cluster covers, and
 /// that the closing of a gate may wait for.
-pub fn pass_freely() {
+pub fn exempt_process() {
     PASSES_FREELY.set(true);
 }
 
 /// Enters the gate before a commit, and leaves it when the transaction ends. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,
@@ -101,6 +99,7 @@ fn leave() {
 }
 
 /// Whether this process is a backend or a background worker in the cluster's database.
+#[allow(unsafe_code)]
 fn is_subject_to_gate() -> bool {
     // SAFETY: only this process's main thread writes the state that is read.
     let kind = unsafe { pg_sys::MyBackendType };

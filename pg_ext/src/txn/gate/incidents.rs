@@ -2,12 +2,10 @@
 //! taken until recovery has carried them out.
 
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::memory::gate;
-
-/// How often a commit checks whether recovery has finished its second phase, if nothing wakes it.
-const SETTLEMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+use crate::timeouts::SETTLEMENT_POLL_INTERVAL;
 
 /// Records that a participant has not acknowledged a commit of this node, and returns the incident's number. Called
 /// before the gate is left. Raises no error.

@@ -1,5 +1,4 @@
 //! The gate's place in shared memory.
-#![allow(unsafe_code)]
 
 use pg::shared_memory::Shared;
 use pgrx::prelude::*;
@@ -9,9 +8,11 @@ use super::state::Gate;
 
 /// This node's gate.
 // SAFETY: `make` writes a valid Gate.
+#[allow(unsafe_code)]
 pub static GATE: Shared<Gate> = unsafe { Shared::made(c"shardman gate", make) };
 
 /// SAFETY: `place` is fresh memory of the right size.
+#[allow(unsafe_code)]
 unsafe fn make(place: *mut Gate) {
     // SAFETY: `place` is fresh shared memory of the size of a Gate.
     unsafe {

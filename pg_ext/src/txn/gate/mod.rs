@@ -9,6 +9,6 @@ mod memory;
 mod state;
 
 pub use close::{close, open};
-pub use commits::{at_transaction, pass_freely};
+pub use commits::{at_transaction, exempt_process};
 pub use incidents::{await_settlement, last_incident, note_incident, settle};
 pub use memory::{GATE, in_doubt_checks};

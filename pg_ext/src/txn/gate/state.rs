@@ -1,5 +1,4 @@
 //! The gate's shared state. While the gate is open, a commit touches only two of its words.
-#![allow(unsafe_code)]
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::Ordering::SeqCst;
@@ -42,6 +41,7 @@ pub struct Gate {
 
 // SAFETY: the condition variable is used through PostgreSQL's functions only,
 // which lock it.
+#[allow(unsafe_code)]
 unsafe impl Sync for Gate {}
 
 /// Which entry a closer holds, and what it wrote there.
@@ -160,6 +160,7 @@ impl Gate {
     }
 
     /// Wakes whoever waits. Raises no error.
+    #[allow(unsafe_code)]
     pub fn broadcast(&self) {
         // SAFETY: an initialised condition variable in shared memory; the call
         // takes a spinlock and sets latches.
@@ -169,6 +170,7 @@ impl Gate {
     /// Waits until `is_done` or the deadline; true if it is done. Answers to
     /// interrupts where they are not held off. Looks again at least every
     /// `period`, for what nobody announces.
+    #[allow(unsafe_code)]
     pub fn wait_until(
         &self,
         deadline: Instant,

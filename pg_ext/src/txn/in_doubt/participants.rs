@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cluster::txn::{IN_DOUBT_AFTER, next_look};
+use cluster::txn::{IN_DOUBT_AFTER, next_check_after};
 use pg::rows::{parse_all, parse_first};
 use pg::{Report, clock, transaction};
 use pgrx::prelude::*;
@@ -103,7 +103,7 @@ fn oldest() -> Result<Option<Duration>, Report> {
     )?;
     let seconds = parse_first::<Option<f64>>(&rows)?;
     let age = seconds.map(|s| Duration::try_from_secs_f64(s).unwrap_or_default());
-    match next_look(age) {
+    match next_check_after(age) {
         None => Ok(age),
         Some(pause) => {
             if let Some(checks) = gate::in_doubt_checks() {

@@ -1,5 +1,4 @@
 //! Waits for participants in doubt before a statement reads.
-#![allow(unsafe_code)]
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +20,7 @@ use crate::txn::statement_snapshot::{self, renew_snapshot};
 ///
 /// # Safety
 /// `statement` is about to be started.
+#[allow(unsafe_code)]
 pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     // SAFETY: the statement has its plan and its snapshot, and has read nothing yet.
     unsafe {
@@ -89,6 +89,7 @@ pub fn wait_for_prepared(relations: &[pg_sys::Oid]) -> Result<(), Report> {
 
 /// What a statement may read here of users' rows: tables with rows, and, if it
 /// finds its partition only when it runs, partitioned tables.
+#[allow(unsafe_code)]
 unsafe fn tables_of(plan: *mut pg_sys::PlannedStmt) -> Vec<pg_sys::Oid> {
     // SAFETY: a valid plan; its range table holds RangeTblEntry nodes.
     unsafe {
@@ -117,6 +118,7 @@ fn is_user_table(rel: pg_sys::Oid) -> bool {
 }
 
 /// Waits on the participant's transaction id, so that the deadlock detector sees the wait.
+#[allow(unsafe_code)]
 fn wait_for(participant: &InDoubt, deadline: Instant) -> Result<(), Report> {
     if !serving::is_serving() {
         // A server that has been replaced or removed would wait in vain.
@@ -153,6 +155,7 @@ fn wait_for(participant: &InDoubt, deadline: Instant) -> Result<(), Report> {
 struct LockTimeout(i32);
 
 impl LockTimeout {
+    #[allow(unsafe_code)]
     fn at_most(timeout: Duration) -> LockTimeout {
         let timeout = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
         // SAFETY: the backend's own variable, read when a wait begins.
@@ -165,6 +168,7 @@ impl LockTimeout {
 }
 
 impl Drop for LockTimeout {
+    #[allow(unsafe_code)]
     fn drop(&mut self) {
         // SAFETY: only this backend's main thread uses the variable.
         unsafe { pg_sys::LockTimeout = self.0 };

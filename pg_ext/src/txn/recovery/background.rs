@@ -2,20 +2,18 @@
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::txn::settled_up_to;
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
-use super::nodes::{RECOVERY_GRACE_PERIOD, Sessions};
+use super::nodes::Sessions;
 use super::pass;
 use crate::catalog;
 use crate::node::worker;
+use crate::timeouts::{RECOVERY_GRACE_PERIOD, RECOVERY_INTERVAL};
 use crate::txn::gate;
-
-/// The interval between two passes of the recovery worker.
-const RECOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// When earlier passes began, and the last incident of this node then.
 #[derive(Default)]
@@ -60,7 +58,7 @@ fn recover() {
     let mut logged = Vec::new();
     let mut passes = Passes::default();
     // The closing of a gate may wait for what is finished here.
-    gate::pass_freely();
+    gate::exempt_process();
     while worker::wait(RECOVERY_INTERVAL) {
         worker::reread_settings();
         let (begun, at_this_pass) = (Instant::now(), gate::last_incident());

@@ -1,5 +1,4 @@
 //! Decision rows. Each records a commit, within the transaction that commits, or promises that a part never commits.
-#![allow(unsafe_code)]
 
 use std::panic::AssertUnwindSafe;
 
@@ -27,6 +26,7 @@ pub struct Decision {
 /// Records that the commit of the running transaction decides a distributed one. The coordinator does so at PRE_COMMIT,
 /// before the first PREPARE is sent. The row goes directly into the heap and its index, which needs no snapshot and no
 /// privilege.
+#[allow(unsafe_code)]
 pub fn record_commit(transaction: TransactionName, participants: &[NodeId]) -> Result<(), Report> {
     let table = catalog(c"commit_decision")?;
     // SAFETY: the table exists with the extension and has exactly these six
@@ -102,6 +102,7 @@ pub fn decision_of(transaction: TransactionName) -> Result<Option<Decision>, Rep
 
 /// The commit decisions of another node that have come with the changes of its partitions, including
 /// those that the current transaction has applied.
+#[allow(unsafe_code)]
 pub fn replicated_decisions(coordinator: NodeId) -> Result<Vec<Decision>, Report> {
     // SAFETY: the calls take no pointers. After them the next snapshot sees what the applier has written.
     unsafe {

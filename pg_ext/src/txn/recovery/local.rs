@@ -1,5 +1,4 @@
 //! The outcome of a transaction, as far as its coordinator can tell from local state.
-#![allow(unsafe_code)]
 
 use cluster::txn::{CoordinatorState, LocalOutcome, TransactionName, local_outcome};
 use pg::Report;
@@ -10,6 +9,7 @@ use crate::node::incarnation::{current_incarnation, is_remembered};
 use crate::node::{log_client, serving};
 
 /// What became of a transaction that this node coordinates.
+#[allow(unsafe_code)]
 pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report> {
     if let Some(outcome) = outcome_of_unrecognised()? {
         return Ok(outcome);

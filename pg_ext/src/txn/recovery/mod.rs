@@ -10,21 +10,21 @@
 mod abandoned;
 mod background;
 mod decision;
-mod elsewhere;
 mod failover;
 mod local;
 mod nodes;
 mod orphans;
 mod outcome;
 mod pass;
+mod remote_outcome;
 mod sql;
 mod unblocker;
 
 use crate::node::{incarnation, outages};
 
 pub use decision::{record_commit, record_part};
-pub use elsewhere::decided_elsewhere;
 pub use failover::{forget_overruled_decisions, record_outcome};
+pub use remote_outcome::decided_elsewhere;
 pub use unblocker::{Unblocker, mark_finishing, mark_promotion};
 
 /// Registers the worker and what has to happen at each start of the server.

@@ -1,7 +1,5 @@
 //! Sessions of recovery with all members, kept from pass to pass.
 
-use std::time::Duration;
-
 use cluster::NodeId;
 use cluster::txn::{Answer, Gid, Listing};
 use pg::Report;
@@ -13,11 +11,7 @@ use crate::catalog::Member;
 use crate::node::unconfirmed_commits::UNCONFIRMED_SETTING;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
-
-/// Recovery leaves a prepared transaction that is younger than this to the backend that prepared it.
-pub const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Recovery's timeout for connecting to a node and for each answer, so that a silent node does not delay the others.
-const RECOVERY_NODE_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::timeouts::{RECOVERY_GRACE_PERIOD, RECOVERY_NODE_TIMEOUT};
 
 /// A prepared part of a transaction, as its node has listed it.
 pub struct Prepared {
@@ -50,7 +44,7 @@ impl Sessions {
             UNCONFIRMED_SETTING.to_string_lossy()
         );
         if self.rows(member, &question)? == [[Some("on".to_owned())]] {
-            listing.note_unconfirmed(member.id);
+            listing.record_unconfirmed(member.id);
         }
         listing.note(member.id, found.iter().map(|part| part.gid.transaction));
         Ok(found)

@@ -1,7 +1,5 @@
 //! What this node answers when another one asks for a transaction's outcome.
 
-use std::time::Duration;
-
 use cluster::txn::{Answer, Gid, LocalOutcome};
 use pg::Report;
 use pgrx::prelude::*;
@@ -12,12 +10,11 @@ use super::local::outcome_here;
 use crate::catalog::ActingAs;
 use crate::node::identity::my_identity;
 use crate::node::serving;
+use crate::timeouts::OUTCOME_FLUSH_TIMEOUT;
 use crate::txn::sync_commit::wait;
 
 /// How long a promise waits for a PREPARE that is under way.
 const PROMISE_LOCK_TIMEOUT: &str = "1s";
-/// How long a coordinator waits for its standby and replica nodes before it reports a commit.
-const OUTCOME_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This node's answer about a transaction. Before it answers "aborted", the running transaction makes sure of that.
 pub fn answer(gid: &Gid) -> Result<Answer, Report> {

@@ -1,7 +1,6 @@
 //! One pass of recovery over all nodes.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use cluster::NodeId;
 use cluster::txn::{CoordinatorRecord, Leftovers, Listing, Verdict, decide};
@@ -15,11 +14,9 @@ use super::orphans;
 use crate::catalog::{Member, ShardedTable, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::node::serving;
+use crate::timeouts::RECOVERY_FLUSH_TIMEOUT;
 use crate::txn::counters::note_recovered;
 use crate::txn::sync_commit::wait;
-
-/// How long a recovery pass waits for this node's followers before it leaves its work to the next pass.
-const RECOVERY_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a pass did.
 pub struct Tally {

@@ -18,10 +18,8 @@ use raft::{Request, Response};
 use super::abandoned::Abandoned;
 use crate::catalog::{catalog, queries};
 use crate::node::log_client::{self, local_metadata};
-use crate::txn::deadlock::give_way;
-
-/// How often a node checks for transactions that block a running failover.
-const FAILOVER_UNBLOCK_INTERVAL: Duration = Duration::from_millis(100);
+use crate::timeouts::FAILOVER_UNBLOCK_INTERVAL;
+use crate::txn::deadlock::cancel_statement;
 
 /// Marks the current transaction as part of a promotion: during a failover, transactions that block it
 /// are ended.
@@ -78,8 +76,10 @@ impl Unblocker {
         match eviction(lock, since.elapsed(), is_cancelable) {
             Eviction::Wait => {}
             Eviction::Cancel => {
-                if give_way(pid, "A failover to replicas needs a lock that the transaction holds.")
-                {
+                if cancel_statement(
+                    pid,
+                    "A failover to replicas needs a lock that the transaction holds.",
+                ) {
                     log!(
                         "shardman: canceling the statement of process {pid}, which blocks a failover"
                     );

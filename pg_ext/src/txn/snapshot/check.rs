@@ -1,5 +1,4 @@
 //! Refuses what an isolation level cannot guarantee over several nodes.
-#![allow(unsafe_code)]
 
 use std::ffi::c_void;
 
@@ -57,6 +56,7 @@ pub fn check_import() -> Result<(), Report> {
 }
 
 /// Checks the isolation level before a commit. A frame without destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(
     event: pg_sys::XactEvent::Type,
     _argument: *mut c_void,

@@ -3,7 +3,6 @@
 //! PostgreSQL fixes a transaction's snapshot before any hook of its first
 //! statement runs, so it is taken as soon as REPEATABLE READ is in force: after
 //! BEGIN, or after SET TRANSACTION.
-#![allow(unsafe_code)]
 
 use std::time::Instant;
 
@@ -23,6 +22,7 @@ use crate::settings;
 use crate::txn::gate;
 
 /// Whether BEGIN or SET TRANSACTION may have to take a snapshot of the cluster.
+#[allow(unsafe_code)]
 pub fn is_wanted() -> bool {
     // SAFETY: only this process's main thread writes the state that is read.
     let is_backend = unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND };
@@ -31,6 +31,7 @@ pub fn is_wanted() -> bool {
 
 /// Takes the snapshot, if one is needed, after BEGIN or SET TRANSACTION. `is_top` as ProcessUtility has it: in a
 /// procedure a transaction may begin without a block.
+#[allow(unsafe_code)]
 pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
     // SAFETY: only this process's main thread writes the state that is read.
     let (is_block, has_snapshot, is_standby) = unsafe {
@@ -170,7 +171,7 @@ impl Nodes {
             return Err(Report::new(operation.late, "the nodes did not answer in time"));
         }
         (operation.here)();
-        self.all.tell(&ask(GateRequest::Open))?;
+        self.all.send_detached(&ask(GateRequest::Open))?;
         gate::open();
         Ok(())
     }

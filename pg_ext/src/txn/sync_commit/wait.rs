@@ -3,7 +3,6 @@
 //! Other nodes must not learn that a distributed transaction is prepared or decided here before the standby has that
 //! record: if promoted, it would abort what they have committed. A client's `synchronous_commit` can skip the wait only
 //! for what concerns this node alone.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_void};
@@ -16,12 +15,7 @@ use pgrx::prelude::*;
 use super::{catalog_locks, interrupts};
 use crate::node::serving;
 use crate::node::unconfirmed_commits::standby_names;
-
-/// How long a node waits for its followers before it reports an earlier commit to other nodes.
-const FOLLOWER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How often a process that is not committing checks how far this node's followers have flushed.
-const FOLLOWER_FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+use crate::timeouts::{FOLLOWER_FLUSH_POLL_INTERVAL, FOLLOWER_FLUSH_TIMEOUT};
 
 thread_local! {
     static WAITS: Cell<bool> = const { Cell::new(false) };
@@ -32,6 +26,7 @@ const LOCAL_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_LOCAL_FLUSH
 const REMOTE_FLUSH: i32 = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_FLUSH as i32;
 
 /// Has the running transaction, or the prepared one that it ends, wait for the standby.
+#[allow(unsafe_code)]
 pub fn wait_for_standby() {
     WAITS.set(true);
     // SAFETY: only this process's main thread writes the state that is read.
@@ -51,6 +46,7 @@ pub fn commit_locally() {
 }
 
 /// Sets `synchronous_commit` until the transaction ends.
+#[allow(unsafe_code)]
 fn set_level(level: &CStr) {
     // SAFETY: a valid value, which the transaction's end takes back.
     unsafe {
@@ -80,6 +76,7 @@ pub(super) fn may_wait_for_followers() -> bool {
 ///
 /// # Safety
 /// `statement` is a valid node.
+#[allow(unsafe_code)]
 pub unsafe fn before_utility(statement: *const pg_sys::Node) {
     use pg_sys::NodeTag::{
         T_ClusterStmt, T_LockStmt, T_ReindexStmt, T_TransactionStmt, T_VacuumStmt,
@@ -108,6 +105,7 @@ pub unsafe fn before_utility(statement: *const pg_sys::Node) {
 
 /// Defers interrupts as the last step before the commit record, so that earlier steps can be cancelled. A frame without
 /// destructors.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     // SAFETY: reads variables of the backend. PRE_COMMIT may raise, and this frame has nothing to drop.
     unsafe {
@@ -126,6 +124,7 @@ pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _:
 
 /// Waits for the followers before the client or other nodes learn of a commit. PostgreSQL gives up its own wait at a
 /// cancel that is not deferred, and reports success.
+#[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     match event {
@@ -163,7 +162,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
 
 /// Whether the standby may lack what this session has committed last: the session is being
 /// ended, and others must not hear of it.
-pub fn is_unsure() -> bool {
+pub fn is_commit_unconfirmed() -> bool {
     IS_UNSURE.get()
 }
 
@@ -177,6 +176,7 @@ fn is_safe(written: pg_sys::XLogRecPtr) -> bool {
 }
 
 /// Waits until the followers have the WAL up to `written`, or the node continues without them; false on termination.
+#[allow(unsafe_code)]
 fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
     const PAUSE_MICROS: i64 = 1000;
     // PostgreSQL leaves the commit of a transaction that has logged nothing to the WAL writer's next
@@ -198,6 +198,7 @@ fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
 }
 
 /// Waits at most `within` for the followers to have all WAL that is flushed now. Returns whether they do.
+#[allow(unsafe_code)]
 pub fn wait_for_followers(within: Duration) -> bool {
     // SAFETY: reads shared memory.
     let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
@@ -213,7 +214,7 @@ pub fn wait_for_followers(within: Duration) -> bool {
 }
 
 /// Fails while the followers lack flushed WAL: a commit must reach them before other nodes learn of it.
-pub fn check_has_all() -> Result<(), Report> {
+pub fn check_followers_flushed() -> Result<(), Report> {
     if wait_for_followers(FOLLOWER_FLUSH_TIMEOUT) {
         return Ok(());
     }

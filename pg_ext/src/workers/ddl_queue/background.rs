@@ -1,17 +1,12 @@
 //! The main loop of the DDL queue's worker.
 
-use std::time::Duration;
-
 use pgrx::prelude::*;
 
 use super::pass::Queue;
 use crate::node::worker;
+use crate::timeouts::{DDL_QUEUE_FIRST_RETRY_INTERVAL, DDL_QUEUE_RETRY_INTERVAL};
 use crate::txn::gate;
 
-/// The DDL queue's pause while there is no metadata log, or an entry keeps failing.
-const DDL_QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(1000);
-/// The DDL queue's pause for its first retries: after a start the log is available soon, and clients are waiting.
-const DDL_QUEUE_FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const SHORT_PAUSES: u32 = 20;
 
 /// Registers the worker. Called while the library is preloaded.
@@ -28,7 +23,7 @@ pub extern "C-unwind" fn shardman_schema_main(_argument: pg_sys::Datum) {
 
 fn apply_changes() {
     // A snapshot of the cluster is not about schema changes.
-    gate::pass_freely();
+    gate::exempt_process();
     let mut queue = Queue::default();
     let (mut logged, mut pauses) = (None, 0);
     while !worker::is_shutdown_requested() {

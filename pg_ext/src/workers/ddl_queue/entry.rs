@@ -114,7 +114,7 @@ fn check(entry: &DdlEntry) -> Result<(), Report> {
 pub fn settle(token: TokenId, me: NodeId) -> Result<(), Report> {
     let is_committed = in_transaction(|| applied::was_committed(token))?;
     if is_committed {
-        wait::check_has_all()?;
+        wait::check_followers_flushed()?;
     }
     propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: me, is_committed }))
 }

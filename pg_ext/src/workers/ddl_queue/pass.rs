@@ -1,6 +1,6 @@
 //! One pass of the DDL queue over the metadata log.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::ddl_log::{DdlCommand, DdlPosition, Settlement};
 use cluster::metadata::{MetadataCommand, NodeState, Outcome};
@@ -18,17 +18,13 @@ use crate::node::{log_client, worker};
 use crate::schema_change::applied;
 use crate::schema_change::token::unexpected;
 use crate::tables::{references, replicated, sequence};
+use crate::timeouts::{DDL_PART_SWEEP_INTERVAL, DDL_POSITION_REPORT_INTERVAL};
 use crate::txn::recovery;
-
-/// How often the DDL queue checks for prepared parts that will never be committed.
-const DDL_PART_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for a new entry, in milliseconds.
 const WATCH_MS: u64 = 1000;
 /// The number of applied entries at which this node reports its position to the log without delay.
 const REPORT_ENTRIES: u64 = 100;
-/// The interval between a node's reports of the schema changes that it has applied.
-const DDL_POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state that the worker keeps between passes.
 #[derive(Default)]
@@ -87,7 +83,7 @@ impl Queue {
             replicated::catch_up(&own, || {
                 serving::note_return();
                 let returned = propose(MetadataCommand::ReturnNode { node: me, position });
-                sequence::give_up_blocks();
+                sequence::discard_all_blocks();
                 returned
             })?;
         }
@@ -114,7 +110,7 @@ impl Queue {
         };
         self.needed = Some(needed);
         if position >= needed {
-            in_transaction(references::keep_lost)?;
+            in_transaction(references::restore_triggers)?;
             in_transaction(replicated::restore_triggers)?;
         }
         serving::set(if position >= needed { Serving::Yes } else { Serving::Behind });

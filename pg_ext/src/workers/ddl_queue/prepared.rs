@@ -1,6 +1,6 @@
 //! Parts of schema changes that are prepared on this node.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::TokenId;
 use cluster::ddl_log::Fate;
@@ -15,15 +15,9 @@ use crate::catalog::{Member, queries};
 use crate::node::{log_client, worker};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change::token::unexpected;
-
-/// How long the DDL queue leaves a prepared part to its coordinator before it finishes the part itself.
-const DDL_PART_GRACE_PERIOD: Duration = Duration::from_millis(200);
-/// How long the DDL queue waits for another session that is finishing a prepared part.
-const DDL_PART_BUSY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between the DDL queue's attempts to finish a busy prepared part. Each writes a line to the server log.
-const DDL_PART_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the DDL queue checks whether a part is still prepared.
-const DDL_PART_POLL_INTERVAL: Duration = Duration::from_millis(20);
+use crate::timeouts::{
+    DDL_PART_BUSY_TIMEOUT, DDL_PART_GRACE_PERIOD, DDL_PART_POLL_INTERVAL, DDL_PART_RETRY_INTERVAL,
+};
 
 /// Rolls back what will never be committed: the log has revoked the DDL lock and nothing was accepted under it. What is
 /// committed waits for its turn.

@@ -3,7 +3,6 @@
 //! know of the last moves.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use pg::Report;
 use pg::rows::parse_all;
@@ -12,9 +11,8 @@ use pgrx::prelude::*;
 
 use crate::catalog::{Member, catalog, read_latest, registry};
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::timeouts::SHARD_MAP_CHECK_TIMEOUT;
 
-/// A returning node's timeout for connecting to another node and for reading its shard map.
-const SHARD_MAP_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const PLACEMENTS: &str = "SELECT pg_catalog.concat_ws(' ', p.group_id, p.pnum, p.node_id)
     FROM shardman.placement AS p";
 

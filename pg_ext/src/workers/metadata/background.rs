@@ -1,5 +1,4 @@
 //! The metadata worker's main thread.
-#![allow(unsafe_code)]
 
 use cluster::restored_server;
 use crossbeam_channel::Receiver;
@@ -21,6 +20,7 @@ pub fn register() {
     worker::register("shardman metadata worker", "shardman_worker_main");
 }
 
+#[allow(unsafe_code)]
 #[allow(missing_docs)]
 #[pg_guard]
 #[unsafe(no_mangle)]
@@ -96,7 +96,7 @@ fn inspect_data_directory() -> std::io::Result<(bool, Vec<restored_server::WalPo
     if is_copy {
         incarnation::begin_after_promotion()?;
     }
-    incarnation::ensure_entered()?;
+    incarnation::ensure_incarnation_recorded()?;
     Ok((is_copy, origin::timelines_left()?))
 }
 
@@ -134,6 +134,7 @@ fn take_events(events: &Receiver<Event>, applier: &mut Applier) -> Result<(), St
 }
 
 /// Sleeps until a signal or the Raft thread wakes us, or the timeout passes.
+#[allow(unsafe_code)]
 fn wait(wake_up: &WakeUp, timeout_ms: Option<i64>) {
     // SAFETY: MyLatch is this process's latch, the socket stays open during
     // the call.
@@ -158,6 +159,7 @@ fn wait(wake_up: &WakeUp, timeout_ms: Option<i64>) {
 
 /// Runs `f` with all signals blocked: threads that it starts inherit that, so
 /// that PostgreSQL's handlers run in the main thread only.
+#[allow(unsafe_code)]
 fn with_signals_blocked<R>(f: impl FnOnce() -> R) -> R {
     // SAFETY: plain libc calls on local signal sets.
     unsafe {

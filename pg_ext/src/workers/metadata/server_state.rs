@@ -1,7 +1,6 @@
 //! What the metadata worker reads about its server at startup, and reports at shutdown.
-#![allow(unsafe_code)]
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::metadata::MetadataCommand;
@@ -13,13 +12,7 @@ use raft::{Client, Request};
 use crate::catalog::{is_installed, registry};
 use crate::node::identity::{folder, my_identity_if_any};
 use crate::node::{incarnation, origin, serving};
-
-/// How long the metadata worker waits at shutdown for clients' backends to exit.
-const SHUTDOWN_CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the metadata worker checks at shutdown whether clients' backends have exited.
-const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a shutdown waits for the metadata log to record it.
-const SHUTDOWN_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::timeouts::{SHUTDOWN_CLIENT_TIMEOUT, SHUTDOWN_POLL_INTERVAL, SHUTDOWN_REPORT_TIMEOUT};
 
 /// The members that this database lists, and where they are reached.
 pub fn known_members() -> Result<Vec<(NodeId, String)>, Report> {
@@ -34,6 +27,7 @@ pub fn known_members() -> Result<Vec<(NodeId, String)>, Report> {
 
 /// Reports this server's final WAL position to the log, once no client can commit any more: a copy that has reached it
 /// lacks nothing. If the report fails, the position stays unknown.
+#[allow(unsafe_code)]
 pub fn report_shutdown() {
     let Ok(Some(identity)) = my_identity_if_any() else { return };
     if !serving::is_confirmed() {

@@ -10,10 +10,10 @@ use serde::de::DeserializeOwned;
 
 use crate::catalog::grantors::grantors_of;
 use crate::catalog::objects::{
-    addresses, query_json_array, relation_address, with_names_of_the_system,
+    addresses, query_json_array, relation_address, with_portable_printing,
 };
 use crate::catalog::registry;
-use crate::ddl::common::distributed_schemas::{distributed_schemas, statements_for_newcomer};
+use crate::ddl::common::distributed_schemas::{distributed_schemas, statements_for_joining_node};
 use crate::operations::moves::pins_for_newcomer;
 use crate::schema_change::dependencies::{
     DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, always, describe, pairs, read_described, read_needs,
@@ -50,7 +50,7 @@ impl ForNewcomer {
     ) -> Result<Self, Report> {
         let lists = ask_others(&LIST_OF_OBJECTS.replace("$1", "true"))?;
         let rights = ask_others(CHANGED_RIGHTS)?;
-        with_names_of_the_system(|| find(&lists, &rights))
+        with_portable_printing(|| find(&lists, &rights))
     }
 
     /// Warns of the objects that a newcomer brings: they stay as they are, also those that the cluster has
@@ -95,7 +95,7 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
         let rights = always(&format!("rights on {}", schema.name), statements.collect());
         before_tables.extend([schema, rights]);
     }
-    before_tables.push(always("distributed schemas", statements_for_newcomer()?));
+    before_tables.push(always("distributed schemas", statements_for_joining_node()?));
     let lent: Vec<(String, String)> =
         query_json_array(include_str!("lent.sql"), &addresses(&concerned))?;
     let (lent, taken_back): (Vec<_>, Vec<_>) = lent.into_iter().unzip();

@@ -120,7 +120,7 @@ unsafe extern "C-unwind" fn end(node: *mut PlanState) -> *mut pg_sys::TupleTable
             let nodes = Vec::from_iter(nodes.into_iter().flatten());
             Everywhere::open(&nodes)?.send(&format!("{FIRE}{number}"))?.collect()
         });
-        fdw::take_up_reports((*node).state);
+        fdw::process_reports((*node).state);
     }
     null_mut()
 }

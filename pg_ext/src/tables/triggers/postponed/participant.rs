@@ -72,7 +72,7 @@ pub unsafe fn postpone(statement: *mut QueryDesc) {
             let Some(triggers) = (*info).ri_TrigDesc.as_ref().filter(|_| is_table) else {
                 continue;
             };
-            for (at, trigger) in fdw::of_description(triggers).iter().enumerate() {
+            for (at, trigger) in fdw::triggers_in(triggers).iter().enumerate() {
                 if pg_sys::RI_FKey_trigger_type(trigger.tgfoid) != pg_sys::RI_TRIGGER_NONE as i32 {
                     let function = (*info).ri_TrigFunctions.add(at);
                     (*function).fn_oid = trigger.tgfoid;

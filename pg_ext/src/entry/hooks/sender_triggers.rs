@@ -1,5 +1,4 @@
 //! Triggers for rows that are written here for another node fire there, where the client is.
-#![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char};
 
@@ -13,6 +12,7 @@ use crate::tables::triggers::{ranges, reports};
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
+#[allow(unsafe_code)]
 pub unsafe fn disable_triggers(statement: *mut pg_sys::QueryDesc) {
     const DISABLED: c_char = b'D' as c_char;
     // SAFETY: the tag names the struct, which has `mt_nrels` open result relations, each with a copy of its own of the
@@ -48,7 +48,7 @@ pub unsafe fn disable_triggers(statement: *mut pg_sys::QueryDesc) {
         };
         let leaf = (*(*state).rootResultRelInfo).ri_RelationDesc;
         if (*(*leaf).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE {
-            return pg::callback(|| Ok(ranges::note(leaf, fired)?));
+            return pg::callback(|| Ok(ranges::record_target(leaf, fired)?));
         }
         let Some(triggers) = (*result).ri_TrigDesc.as_mut() else { return };
         let all = std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize);

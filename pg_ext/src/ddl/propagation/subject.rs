@@ -9,7 +9,7 @@ use pg::relation::{is_temporary_relation, qualified_name, relation_of};
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
-use super::named_together::has_list;
+use super::relation_lists::has_list;
 use crate::catalog::{ActingAs, registry};
 use crate::ddl::common::target::relations_of;
 use crate::ddl::objects::changed::is_needed_view;

@@ -13,12 +13,12 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_placement};
 
 /// Has all nodes refuse snapshots from before this transaction for `table`, which is a qualified name.
-pub fn note_switch(table: &str) -> Result<(), Report> {
+pub fn record_cutover(table: &str) -> Result<(), Report> {
     note_by(run_everywhere, table)
 }
 
 /// Has this node alone refuse snapshots from before this transaction for `table`.
-pub fn note_switch_here(table: &str) -> Result<(), Report> {
+pub fn record_cutover_here(table: &str) -> Result<(), Report> {
     note_by(run_here, table)
 }
 

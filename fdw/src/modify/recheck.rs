@@ -14,8 +14,8 @@ use pgrx::pg_sys::{
     self, CmdType, EState, LockClauseStrength, ModifyTableState, ResultRelInfo, TupleTableSlot,
 };
 
-use super::locking::{Locked, RowLocker};
 use super::policies::check_updated;
+use super::row_locker::{Locked, RowLocker};
 use super::source::Changed;
 use super::state::ModifyState;
 use crate::deparse::RowLock;

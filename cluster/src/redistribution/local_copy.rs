@@ -1,8 +1,8 @@
 //! Partitions that are split or merged: each node copies the rows of its own.
 
 use super::PACE;
-use crate::NodeId;
 use crate::identifier::quote_identifier;
+use crate::ids::NodeId;
 use crate::sharding::{Bound, LEAF_SCHEMA, LeafName, REMOTE_SCHEMA, TableDefinition};
 use crate::sql_text::literal;
 

@@ -14,13 +14,13 @@ use pg::{Error, Report, callback, transaction};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, CmdType, EState, ItemPointerData, LockClauseStrength, Oid};
 
-use super::ahead::modified_by_trigger;
 use super::conflict::Conflict;
-use super::deeper::within_trigger;
-use super::locking::RowLocker;
+use super::pipeline::modified_by_trigger;
 use super::private::ModifyPrivate;
 use super::reported::{Change, Leaf, Queue};
+use super::row_locker::RowLocker;
 use super::state::{ModifyState, Shape};
+use super::trigger_depth::within_trigger;
 use crate::deparse::RowLock;
 
 /// The number of ctid as a column.

@@ -10,7 +10,7 @@ use cluster::ddl_log::{DdlCommand, Token};
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState, Outcome};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::Member;
+use super::member::Member;
 use super::pauses::Pauses;
 use super::reachable::stay_reachable;
 use crate::error::RaftError;

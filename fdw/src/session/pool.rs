@@ -13,8 +13,8 @@ use bytes::{Buf, BufMut};
 use cluster::NodeId;
 use pg::{Error, Report};
 
-use super::Session;
 use super::opening::Destination;
+use super::session::Session;
 use super::statements::StatementCache;
 use crate::cluster_map;
 use crate::transport::{

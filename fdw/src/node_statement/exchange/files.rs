@@ -193,7 +193,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
     if is_end {
         // PostgreSQL deletes what is left when the server starts.
         let _ = quietly(|| {
-            session::hang_up(0);
+            session::close_suppliers(0);
             delete(ABANDONED.take());
             match event {
                 XactEvent::XACT_EVENT_ABORT => abandon(|_| true),
@@ -218,7 +218,7 @@ pub unsafe extern "C-unwind" fn at_subtransaction(
         let level = nest_level();
         match event {
             SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
-                session::hang_up(level);
+                session::close_suppliers(level);
                 abandon(|files| files.level >= level);
             }
             SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {

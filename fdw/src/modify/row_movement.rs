@@ -13,7 +13,7 @@ use pgrx::pg_sys;
 
 use super::policies::check_updated;
 use super::state::ModifyState;
-use super::{ahead, transition};
+use super::{pipeline, transition};
 use crate::session::{self, Target};
 use crate::{cluster_map, row_triggers};
 
@@ -95,7 +95,7 @@ pub unsafe fn check_lost_row(
             session::has_nested_writes((*state.node).ps.state)
                 && !row_triggers::owner_changes_rows((*info).ri_RelationDesc, command)
         };
-    if is_lost { Err(ahead::modified_by_trigger(state.operation)) } else { Ok(()) }
+    if is_lost { Err(pipeline::modified_by_trigger(state.operation)) } else { Ok(()) }
 }
 
 /// Whether the node has moved an updated row to another range, and local triggers have to fire for that.

@@ -27,13 +27,13 @@ use std::time::{Duration, Instant};
 use pg::error::ErrorFields;
 use pg::interrupts::check_for_interrupts;
 use pg::lists::cells;
-use pg::{Error, SqlState, compat, emit, transaction};
+use pg::{Error, SqlState, compat, emit, session, transaction};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::exchange::finish;
 use super::registry::{participants, slots};
-use super::session::start_time_portal;
-use super::{Request, Slot};
+use super::session::{Request, start_time_portal};
+use super::slot::Slot;
 use crate::cluster_map::{self, Ended};
 use crate::transport::{Interrupts, Reply, Stop, Ticket, cancel_until};
 
@@ -119,7 +119,7 @@ pub unsafe fn reads_committed(estate: *mut pg_sys::EState) -> bool {
             && !(*plan).hasModifyingCTE
             && (*plan).rowMarks.is_null()
             && pg_sys::XactIsoLevel as u32 == pg_sys::XACT_READ_COMMITTED
-            && !is_a_cursors(estate)
+            && !belongs_to_cursor(estate)
             && !participants().iter().any(has_written)
     }
 }
@@ -142,7 +142,7 @@ fn is_fresh_read_committed() -> bool {
 ///
 /// # Safety
 /// `estate` belongs to a running statement.
-pub unsafe fn is_a_cursors(estate: *mut pg_sys::EState) -> bool {
+pub unsafe fn belongs_to_cursor(estate: *mut pg_sys::EState) -> bool {
     // SAFETY: `ActivePortal` is null or a valid portal, whose `stmts` are PlannedStmts.
     unsafe {
         let Some(portal) = pg_sys::ActivePortal.as_ref() else { return false };
@@ -176,7 +176,7 @@ type Transaction = (u64, u64);
 
 /// What a statement in remote autocommit does.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Errand {
+pub enum Autocommit {
     /// The statement returns rows. If they do not all fit one reply, it is repeated in a transaction.
     Read,
     /// The statement writes, and is committed once its reply reports success.
@@ -189,7 +189,7 @@ impl Slot {
     pub(crate) fn run_autocommit(
         self: &Rc<Slot>,
         request: &Request<'_>,
-        errand: Errand,
+        autocommit: Autocommit,
     ) -> Result<Option<Reply>, Error> {
         {
             let session = self.lease()?;
@@ -198,13 +198,13 @@ impl Slot {
             }
         }
         let properties = self.properties(request.statement.style())?;
-        let user = pg::session::user_id();
+        let user = session::user_id();
         let unanswered = Unanswered(self);
         let ticket = {
             let mut session = self.lease()?;
             session.enter_autocommit(&properties)?;
             // Triggers may look at the time.
-            let sends_start_time = errand == Errand::Write && session.node.is_some();
+            let sends_start_time = autocommit == Autocommit::Write && session.node.is_some();
             let portal = if sends_start_time { start_time_portal() } else { String::new() };
             session.request(&Request { portal: &portal, ..*request }, user.to_u32())?
         };
@@ -213,16 +213,16 @@ impl Slot {
         let (notices, name, outcome) = {
             let mut session = self.lease()?;
             let notices = session.connection.take_notices();
-            let outcome = match (arrived, errand) {
+            let outcome = match (arrived, autocommit) {
                 (Ok(()), _) => {
                     let reply = finish(&mut session, ticket, request.statement, Ok(()));
                     session.forget_transaction();
                     reply
                 }
-                (Err(reason), Errand::Read) => {
+                (Err(reason), Autocommit::Read) => {
                     Err(Error::ConnectionLost { node: session.name.to_string(), reason })
                 }
-                (Err(reason), Errand::Write) => {
+                (Err(reason), Autocommit::Write) => {
                     Err(Error::OutcomeUnknown { node: session.name.to_string(), reason })
                 }
             };
@@ -231,15 +231,15 @@ impl Slot {
         for notice in notices {
             emit(&ErrorFields::notice(&name, notice));
         }
-        match (&outcome, errand) {
+        match (&outcome, autocommit) {
             // Triggers of its rows fire here, which belongs to the same transaction.
-            (Err(Error::Remote { error, .. }), Errand::Write)
+            (Err(Error::Remote { error, .. }), Autocommit::Write)
                 if error.sqlstate == Some(SqlState::NO_ACTIVE_TRANSACTION) =>
             {
                 self.require_transaction(request.statement);
                 return Ok(None);
             }
-            (Ok(_), Errand::Write) => {
+            (Ok(_), Autocommit::Write) => {
                 cluster_map::note_end(Ended::OnePhase);
                 hold_off_cancel();
             }
@@ -247,7 +247,7 @@ impl Slot {
             _ => check_for_interrupts(),
         }
         let reply = outcome?;
-        if errand == Errand::Read && reply.suspended {
+        if autocommit == Autocommit::Read && reply.suspended {
             self.require_transaction(request.statement);
             return Ok(None);
         }
@@ -270,7 +270,7 @@ impl Slot {
             }
         }
         let properties = self.properties(request.statement.style())?;
-        let user = pg::session::user_id();
+        let user = session::user_id();
         let mut session = self.lease()?;
         session.enter_single(&properties)?;
         let ticket = session.request(request, user.to_u32())?;

@@ -15,7 +15,7 @@ use std::ptr::null_mut;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
-use pg::nodes::type_of;
+use pg::nodes::{make_node, type_of};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType};
 
 use super::correlated::{Groups, add_entry, select, selects_in};
@@ -26,7 +26,7 @@ use super::query_checks::{has_join_alias, no_limit, refers_to_outer_query, refus
 use super::split::{Place, split};
 use super::tables::rows_of;
 use crate::router::column_ref::{ColumnRef, OwnColumn, repointed};
-use crate::router::rows::{node, select_from, subquery_entry};
+use crate::router::rows::{select_from, subquery_entry};
 
 /// The clauses that a query may have. They all work on the rows that FROM and WHERE produce, and
 /// those stay the same.
@@ -339,13 +339,13 @@ unsafe fn rewrite_aggregate(
             return Ok(false);
         };
         let grouped = add_entry(query, asked);
-        let entry: *mut RangeTblEntry = node(NodeTag::T_RangeTblEntry);
+        let entry: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = RTEKind::RTE_JOIN;
         (*entry).jointype = pg_sys::JoinType::JOIN_LEFT;
         (*entry).eref = pg_sys::makeAlias(c"joined".as_ptr(), null_mut());
         (*entry).inFromCl = true;
         (*query).rtable = pg_sys::lappend((*query).rtable, entry.cast());
-        let join: *mut pg_sys::JoinExpr = node(NodeTag::T_JoinExpr);
+        let join: *mut pg_sys::JoinExpr = make_node(NodeTag::T_JoinExpr);
         (*join).jointype = pg_sys::JoinType::JOIN_LEFT;
         (*join).larg = match cells::<Node>((*from).fromlist).count() {
             1 => pg_sys::list_nth((*from).fromlist, 0).cast(),

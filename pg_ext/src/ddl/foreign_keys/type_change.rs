@@ -2,7 +2,6 @@
 //!
 //! PostgreSQL would rebuild the parent's constraint with all that goes with it on a partitioned table. So the foreign
 //! key is dropped before the statement and added again afterwards.
-#![allow(unsafe_code)]
 
 use cluster::TableId;
 use cluster::ddl::NodeCommand;
@@ -21,6 +20,7 @@ use crate::schema_change::send;
 ///
 /// # Safety
 /// `statement` is a valid AlterTableStmt about the sharded table `rel`.
+#[allow(unsafe_code)]
 pub unsafe fn drop_around_type_change(
     statement: *mut pg_sys::AlterTableStmt,
     rel: pg_sys::Oid,

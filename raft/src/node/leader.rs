@@ -7,7 +7,7 @@ use cluster::metadata::MetadataCommand;
 use openraft::error::{CheckIsLeaderError, RaftError as OpenraftError};
 use tokio::time::{Instant, timeout_at};
 
-use super::Member;
+use super::member::Member;
 use super::routing::unanswered;
 use crate::error::RaftError;
 use crate::local::{Request, Response};

@@ -14,8 +14,8 @@ use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Outcome, Refusal};
 use cluster::restored_server::Claim;
 
-use super::Member;
 use super::introduction::{Newcomer, incarnation_at};
+use super::member::Member;
 use crate::error::RaftError;
 use crate::local::Response;
 use crate::network::{Ask, Lane, Reply, ask};

@@ -7,7 +7,7 @@ use cluster::LogIndex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::Member;
+use super::member::Member;
 use crate::event::{Announcer, Event, Level};
 use crate::network::Peers;
 use crate::store::{Applied, Journal};

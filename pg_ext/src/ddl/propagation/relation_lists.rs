@@ -1,6 +1,5 @@
 //! Statements that name several relations, of which a node may have some only: GRANT, REVOKE,
 //! LOCK TABLE and DROP SEQUENCE. On other nodes the rest is taken out of the list.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 
@@ -37,6 +36,7 @@ impl Drop for SubjectFilter {
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn has_list(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::ObjectType::{OBJECT_SEQUENCE, OBJECT_TABLE};
     // SAFETY: each cast follows the tag.
@@ -60,6 +60,7 @@ pub unsafe fn has_list(statement: *mut pg_sys::Node) -> bool {
 ///
 /// # Safety
 /// `pstmt` is a valid utility statement.
+#[allow(unsafe_code)]
 pub unsafe fn shorten(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Report> {
     let Some(subject) = SUBJECT.with_borrow(Clone::clone) else { return Ok(None) };
     // SAFETY: `pstmt` holds the statement that is about to run; the copy is ours; each cast follows the tag, and the

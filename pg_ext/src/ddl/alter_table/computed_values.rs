@@ -21,7 +21,7 @@ use pg::{Report, functions, length_checks, nodes};
 use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use super::same_value;
+use super::node_dependence;
 use crate::catalog::check_printable;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::used_objects::add_used;
@@ -107,7 +107,7 @@ pub unsafe fn compute(
                 functions::spell_out_defaults(pg_sys::copyObjectImpl(expression.cast()).cast());
             let folded = fold(expression, null_mut());
             add_used(folded, &mut values.used);
-            let reason = same_value::node_dependence(folded);
+            let reason = node_dependence::node_dependence(folded);
             let of_each_node = reason.map(|reason| NodeDependent { column: name.clone(), reason });
             values.of_each_node.extend(of_each_node);
             if pg_sys::contain_volatile_functions(folded) {
