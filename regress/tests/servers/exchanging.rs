@@ -283,3 +283,19 @@ fn what_means_something_else_on_other_nodes_is_computed_before_rows_are_exchange
     cluster.session(1)?.run("ALTER TABLE a ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")?;
     counts("a JOIN b USING (y)", 10)
 }
+
+/// Half of this `work_mem`, divided among three nodes, is no multiple of the rows' alignment.
+#[test]
+fn rows_of_any_length_are_exchanged_under_the_smallest_work_mem() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, k int, note text) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT i, i, repeat('x', i % 20) FROM generate_series(1, 40000) i; ANALYZE t",
+    )?;
+    session.run("SET shardman.exchange = force; SET work_mem = '64kB'")?;
+    let sql = "SELECT sum(length(a.note || b.note)) FROM t a JOIN t b USING (k)";
+    assert_eq!(session.integer(sql)?, 2 * 2000 * (0..20).sum::<i64>());
+    assert_eq!(exchanged(&session, sql)?.0, 80000);
+    Ok(())
+}

@@ -201,7 +201,8 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
         nodes.sort_unstable();
         nodes.dedup();
         let memory = pg_sys::work_mem as usize * 1024 / 2 / nodes.len();
-        let size = memory.clamp(SMALLEST_BLOCK, BLOCK);
+        // With an aligned size, a row that fits into a block also fits with its padding.
+        let size = memory.clamp(SMALLEST_BLOCK, BLOCK).next_multiple_of(ALIGNMENT);
         let place = |owner: &NodeId| nodes.binary_search(owner).unwrap_or_default();
         let places = exchange.placement.iter().map(place).collect();
         let mut parts = Vec::new();
