@@ -645,3 +645,20 @@ fn a_cast_that_a_function_looks_up_comes_along() -> anyhow::Result<()> {
     assert_eq!(two.value("SELECT string_agg(DISTINCT c ->> 'f1', ' ') FROM t")?, "[7]");
     Ok(())
 }
+
+#[test]
+fn the_last_command_about_a_storage_parameter_counts() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let options = "SELECT DISTINCT coalesce(reloptions, '{}') FROM pg_partition_tree('t') JOIN pg_class ON oid = relid WHERE isleaf";
+    for (commands, expected) in [
+        ("RESET (fillfactor), SET (fillfactor = 70)", "{fillfactor=70}"),
+        ("SET (fillfactor = 60), SET (fillfactor = 50)", "{fillfactor=50}"),
+        ("SET (fillfactor = 80), RESET (fillfactor)", "{}"),
+    ] {
+        session.run(&format!("ALTER TABLE t {commands}"))?;
+        assert_eq!(session.value(options)?, expected, "{commands}");
+    }
+    Ok(())
+}

@@ -52,14 +52,19 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
             let denied = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
             return Err(Report::new(denied, format!("must be owner of table {name}")));
         }
-        let print = |wants_reset: bool| {
-            cells::<pg_sys::AlterTableCmd>((*statement).cmds)
-                .filter(move |command| is_reset(*command) == wants_reset)
-                .flat_map(|command| cells::<pg_sys::DefElem>((*command).def.cast()))
-                .map(|option| print_parameter(&read_parameter(option)))
-                .collect::<Vec<_>>()
-        };
-        (table, print(false), print(true))
+        let (mut set, mut reset) = (Vec::new(), Vec::new());
+        for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
+            let options = cells::<pg_sys::DefElem>((*command).def.cast());
+            let options: Vec<_> =
+                options.map(|option| print_parameter(&read_parameter(option))).collect();
+            // The last command that names a parameter counts.
+            for earlier in [&mut set, &mut reset] {
+                earlier
+                    .retain(|old: &String| options.iter().all(|new| name_of(new) != name_of(old)));
+            }
+            if is_reset(command) { reset.extend(options) } else { set.extend(options) }
+        }
+        (table, set, reset)
     };
     lock_ddl()?;
     apply(table, &set, &reset)?;
@@ -128,8 +133,7 @@ pub fn apply(table: TableId, set: &[String], reset: &[String]) -> Result<(), Rep
             }
         }
     }
-    let name_of = |option: &String| option.split(" = ").next().unwrap_or_default().to_owned();
-    let gone: Vec<_> = set.iter().chain(reset).map(name_of).collect();
+    let gone: Vec<_> = set.iter().chain(reset).map(|option| name_of(option)).collect();
     let kept = table.leaf_options.iter().filter(|option| !gone.contains(&name_of(option)));
     let options: Vec<String> = kept.chain(set).cloned().collect();
     Spi::run_with_args(
@@ -138,4 +142,9 @@ pub fn apply(table: TableId, set: &[String], reset: &[String]) -> Result<(), Rep
         &[(table.table_id.0 as i64).into(), options.into()],
     )?;
     note_changed_tables()
+}
+
+/// The name in a printed storage parameter.
+fn name_of(option: &str) -> &str {
+    option.split_once(" = ").map_or(option, |(name, _)| name)
 }
