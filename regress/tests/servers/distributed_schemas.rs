@@ -2,9 +2,10 @@
 //! schema is distributed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, db_error, jobs, schemas_are_equal};
+use regress::{Session, TestCluster, db_error, eventually, jobs, schemas_are_equal};
 
 use crate::privileges::superusers;
 
@@ -306,5 +307,29 @@ fn a_snapshot_from_before_undistribute_schema_is_refused() -> anyhow::Result<()>
     assert_eq!(reader.failure("TABLE s.t")?.code().code(), "40001");
     reader.run("ROLLBACK")?;
     assert_eq!(reader.integer("TABLE s.t")?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_schema_that_gets_its_first_table_is_not_moved_as_an_empty_one() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (creator, mover, watcher) =
+        (cluster.superuser(1)?, cluster.superuser(1)?, cluster.superuser(1)?);
+    creator.run("SET shardman.schema_based_sharding = on")?;
+    creator.run("CREATE SCHEMA a")?;
+    let home = watcher.integer("SELECT node_id FROM shardman.distributed_schemas")?;
+    let pid = mover.integer("SELECT pg_backend_pid()")?;
+    creator.run("BEGIN; CREATE TABLE a.t (id int)")?;
+    let moving = std::thread::spawn(move || {
+        mover.failure(&format!("SELECT shardman.move_schema('a', {})", 3 - home))
+    });
+    let waits = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE pid = {pid} AND wait_event_type = 'Extension'"
+    );
+    eventually("the move waits for the DDL lock", Duration::from_secs(60), || {
+        Ok((watcher.integer(&waits)? == 1).then_some(()))
+    })?;
+    creator.run("COMMIT")?;
+    assert_eq!(moving.join().expect("no panic")?.code().code(), "40001");
     Ok(())
 }

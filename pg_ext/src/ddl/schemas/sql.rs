@@ -117,6 +117,14 @@ fn move_to(schema: pg_sys::Oid, node: i32) -> Result<Option<i64>, Report> {
     }
     if registry()?.placement(home.group).is_none() {
         lock_ddl()?;
+        let is_same = find_home(schema)?.is_some_and(|now| now.group == home.group);
+        if !is_same || registry()?.placement(home.group).is_some() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+                format!("schema \"{name}\" was changed concurrently"),
+            )
+            .hint("Call shardman.move_schema() again."));
+        }
         note(&name, Home { node: destination, ..home })?;
         return Ok(None);
     }
