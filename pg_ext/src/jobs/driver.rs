@@ -103,7 +103,10 @@ impl JobDriver {
         (self.index, self.metadata) = (index, metadata);
         let Some(job) = self.metadata.jobs().get(self.job.id) else { return Ok(false) };
         let is_ours = job.attempt == self.job.attempt && !job.status.is_over();
-        self.job = job.clone();
+        // With its successor's attempt, this driver would pass the next check, and the log would take its commands.
+        if is_ours {
+            self.job = job.clone();
+        }
         Ok(is_ours)
     }
 
