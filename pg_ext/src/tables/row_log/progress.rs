@@ -61,6 +61,10 @@ pub fn slot(log: RowLogId) -> Option<&'static Slot> {
             return Some(found);
         }
         let free = memory.slots.iter().find(|slot| slot.log.load(Ordering::Acquire) == 0)?;
+        // Another process may have taken an earlier slot for this log since the first search.
+        if find().is_some() {
+            continue;
+        }
         // A process that loses the race searches again.
         let (took, seen) = (Ordering::AcqRel, Ordering::Acquire);
         if free.log.compare_exchange(0, log.0, took, seen).is_ok() {
