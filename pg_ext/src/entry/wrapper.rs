@@ -25,7 +25,7 @@ pub unsafe extern "C-unwind" fn fdw_handler_wrapper(
 
 #[pg_extern(sql = false)]
 fn fdw_validator(options: Vec<String>, catalog: pg_sys::Oid) {
-    fdw::validate_options(&options, catalog).map_err(Report::from).or_raise()
+    fdw::validate_options(&options, catalog).or_raise()
 }
 
 /// The wrapper's options, a row for each and each object that it belongs to.

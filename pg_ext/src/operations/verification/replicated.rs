@@ -95,12 +95,12 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
         let mut bytes = Vec::new();
         for image in gone {
             bytes.push(Change::Absent.code());
-            bytes.extend(bytes_of(image));
+            bytes.extend(bytes_of(image)?);
         }
         // Unique values may have moved between these rows.
         for image in here.keys().filter(|image| is_due(image)) {
             bytes.push(Change::Replaced.code());
-            bytes.extend(bytes_of(image));
+            bytes.extend(bytes_of(image)?);
         }
         outgoing.send(&mut bytes)?;
         // SAFETY: the table was locked by `replicated`.

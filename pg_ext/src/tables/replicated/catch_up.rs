@@ -88,7 +88,7 @@ pub fn bring_up_to_date(
     let mut gone = Vec::new();
     for image in here.keys().filter(|image| is_other(image)) {
         gone.push(Change::Absent.code());
-        gone.extend(bytes_of(image));
+        gone.extend(bytes_of(image)?);
     }
     if !gone.is_empty() {
         apply_own(id, &gone)?;
@@ -102,7 +102,7 @@ pub fn bring_up_to_date(
     // Images are hexadecimal digits: nothing to quote.
     let sql = format!("SELECT shardman.row_images({id}, '{{{}}}')", due.join(","));
     for batch in session.column(&sql)? {
-        let bytes: Vec<u8> = bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch)).collect();
+        let bytes: Vec<u8> = bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch))?;
         apply_own(id, &bytes)?;
     }
     Ok(true)

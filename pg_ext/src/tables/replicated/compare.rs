@@ -263,9 +263,10 @@ unsafe fn print(slot: *mut pg_sys::TupleTableSlot, columns: &[i16]) -> String {
 }
 
 /// The bytes of an image.
-pub fn bytes_of(image: &str) -> impl Iterator<Item = u8> {
-    (0..image.len() / 2)
-        .filter_map(|at| u8::from_str_radix(image.get(2 * at..2 * at + 2)?, 16).ok())
+pub fn bytes_of(image: &str) -> Result<Vec<u8>, Report> {
+    let byte = |at| u8::from_str_radix(image.get(at..at + 2)?, 16).ok();
+    let bytes: Option<_> = (0..image.len()).step_by(2).map(byte).collect();
+    bytes.ok_or_else(|| Report::internal("the image of a row is not hexadecimal"))
 }
 
 /// Bytes as digits, to be read back with [`bytes_of`].
