@@ -1,10 +1,17 @@
-//! Sends a command to all other nodes, preceded by the objects that it depends on.
+//! Sends commands to all other nodes, and the objects that managed tables depend on.
 
-use cluster::ddl::NodeCommand;
+use std::collections::BTreeSet;
+
+use cluster::ddl::{NeededObject, NodeCommand, ObjectAddress};
 use pg::Report;
+use pgrx::prelude::*;
 
-use super::dependencies::needed_for;
+use super::dependencies::{
+    DEFAULT_PRIVILEGES, aligning_steps, always, describe, lock_definition, needed_besides,
+    needed_by, needed_for, provide, read_needs, with_definitions,
+};
 use super::{participants, transaction};
+use crate::catalog::objects::{query_json_array, relation_address, with_portable_printing};
 use crate::rpc::peers::{others, send_several_while};
 
 /// Has every other active node carry out a command. If it changes the schema and the transaction holds the DDL lock, it
@@ -29,4 +36,69 @@ pub fn send_to_all_while(
         return participants::send_to_all_while(command, own_part);
     }
     send_several_while(&others()?, &[command], own_part)
+}
+
+/// Creates a table's current dependencies on the other nodes. The caller holds the DDL lock.
+pub fn send_dependencies(table: pg_sys::Oid) -> Result<(), Report> {
+    bring_objects(&BTreeSet::from([relation_address(table)]))
+}
+
+/// Creates the dependencies of objects on the other nodes, and the objects themselves unless they are tables.
+pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let objects = with_portable_printing(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
+    provide_elsewhere(objects)
+}
+
+/// Creates on the other nodes the dependencies of an object that has changed here and is about to change there.
+pub fn bring_needs_of(changed: ObjectAddress) -> Result<(), Report> {
+    provide_elsewhere(with_portable_printing(|| needed_besides(&[changed], Some(changed)))?)
+}
+
+/// Has the other nodes create those of `objects` that they lack.
+pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
+    if objects.is_empty() {
+        return Ok(());
+    }
+    send_to_all(&NodeCommand::Provide { objects, is_decided: false })
+}
+
+/// Creates a schema on the nodes that lack it, with the same privileges on all. The caller holds the DDL lock.
+pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
+    let address = (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
+    lock_definition(address);
+    let objects = with_portable_printing(|| {
+        Ok([describe(&BTreeSet::from([address]), &[])?, aligning_steps(&[address])?].concat())
+    })?;
+    provide_elsewhere(objects)
+}
+
+/// Creates a schema's objects other than tables and sequences, with their dependencies, on the nodes that lack them.
+pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
+    let objects = with_portable_printing(|| {
+        let own: Vec<ObjectAddress> =
+            query_json_array(include_str!("in_schema.sql"), &[schema.into()])?;
+        if own.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (defaults, own): (Vec<_>, _) =
+            own.into_iter().partition(|it| it.0 == DEFAULT_PRIVILEGES);
+        let needs = read_needs(&own)?;
+        let mut made = with_definitions(&needs);
+        made.extend(&own);
+        made.iter().copied().for_each(lock_definition);
+        // Default privileges come last: what is made before has its own privileges.
+        let defaults = describe(&defaults.into_iter().collect(), &[])?;
+        Ok([describe(&made, &needs)?, aligning_steps(&own)?, defaults].concat())
+    })?;
+    provide_elsewhere(objects)
+}
+
+/// Has every node run statements on the extension's catalogues, as part of the current schema change.
+pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report> {
+    let objects = vec![always(name, statements)];
+    provide(&objects, false)?;
+    provide_elsewhere(objects)
 }

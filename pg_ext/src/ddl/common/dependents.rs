@@ -7,7 +7,8 @@ use pg::{Report, locks, rows, syscache, warn};
 use pgrx::prelude::*;
 
 use crate::catalog::{self, ActingAs, check_printable_views, queries};
-use crate::schema_change::dependencies::{always, provide_elsewhere};
+use crate::schema_change::dependencies::always;
+use crate::schema_change::send::provide_elsewhere;
 
 /// A foreign key to a replaced table from one that is not replaced.
 pub struct Referencing {

@@ -13,7 +13,7 @@ use pgrx::spi::quote_literal;
 use super::placement::nodes_for_new_partitions;
 use crate::catalog::{find_catalog, next_table_id, queries, registry};
 use crate::schema_change;
-use crate::schema_change::dependencies::{note_everywhere, schema_everywhere};
+use crate::schema_change::send::{note_everywhere, schema_everywhere};
 
 /// Where the tables of a distributed schema are.
 #[derive(Clone, Copy, Debug)]

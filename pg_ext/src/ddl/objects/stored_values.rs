@@ -19,7 +19,7 @@ use crate::ddl::common::drop_permit::is_permitted;
 use crate::ddl::common::in_use::{check_group_not_moving, with_log_or_replicas};
 use crate::ddl::common::stored_names::settle;
 use crate::ddl::common::target::relations_of;
-use crate::schema_change::dependencies::note_everywhere;
+use crate::schema_change::send::note_everywhere;
 
 /// Kinds of ALTER DOMAIN, as the grammar marks them.
 const ADD_CONSTRAINT: u8 = b'C';

@@ -50,7 +50,7 @@ use crate::ddl::sequences::{self, SequenceChange};
 use crate::ddl::{alter_table, tablespace};
 use crate::ha::replicas;
 use crate::node::session_kind::is_node_session;
-use crate::schema_change::dependencies::{bring_needs_of, bring_objects, send_dependencies};
+use crate::schema_change::send::{bring_needs_of, bring_objects, send_dependencies};
 use crate::schema_change::table_locks::{lock_of, lock_on_all_nodes};
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;

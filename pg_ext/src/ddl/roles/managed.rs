@@ -10,7 +10,8 @@ use pgrx::prelude::*;
 
 use crate::catalog::objects::with_system_names;
 use crate::catalog::queries;
-use crate::schema_change::dependencies::{always, provide_elsewhere};
+use crate::schema_change::dependencies::always;
+use crate::schema_change::send::provide_elsewhere;
 
 /// Membership in this role is what makes a role managed.
 const GLOBAL: &CStr = c"global";

@@ -13,7 +13,7 @@ use crate::ddl::common::keyless::possible_columns;
 use crate::ddl::create_table::in_distributed_schema::within;
 use crate::ddl::distribute::conversion::{Change, convert_together};
 use crate::schema_change;
-use crate::schema_change::dependencies::objects_everywhere;
+use crate::schema_change::send::objects_everywhere;
 
 /// Converts all local tables in a distributed schema, and creates its other objects on every node. The caller holds the
 /// DDL lock.

@@ -14,8 +14,8 @@ use crate::catalog::registry;
 use crate::ddl::common::placement::pins;
 use crate::partitions::lookup::part_name;
 use crate::rpc::peers::active;
-use crate::schema_change::dependencies::note_everywhere;
 use crate::schema_change::lock_ddl;
+use crate::schema_change::send::note_everywhere;
 
 /// The label of a change of pins in the metadata log.
 const LOG_LABEL: &str = "pinned partitions";

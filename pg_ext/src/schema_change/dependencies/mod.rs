@@ -14,7 +14,6 @@ use pg::strings::text_of;
 use pg::{Report, warn};
 use pgrx::prelude::*;
 
-use super::send;
 use crate::catalog::grantors::{self, run_attachment};
 use crate::catalog::objects::{
     addresses, query_json_array, relation_address, with_portable_printing,
@@ -58,71 +57,6 @@ fn needed_by_relation(rel: pg_sys::Oid) -> Result<Vec<NeededObject>, Report> {
 /// The OID of `pg_default_acl`, which the bindings lack.
 pub const DEFAULT_PRIVILEGES: u32 = 826;
 
-/// Creates a table's current dependencies on the other nodes. The caller holds the DDL lock.
-pub fn send_dependencies(table: pg_sys::Oid) -> Result<(), Report> {
-    bring_objects(&BTreeSet::from([relation_address(table)]))
-}
-
-/// Creates the dependencies of objects on the other nodes, and the objects themselves unless they are tables.
-pub fn bring_objects(wanted: &BTreeSet<ObjectAddress>) -> Result<(), Report> {
-    if wanted.is_empty() {
-        return Ok(());
-    }
-    let objects = with_portable_printing(|| needed_by(&Vec::from_iter(wanted.iter().copied())))?;
-    provide_elsewhere(objects)
-}
-
-/// Creates on the other nodes the dependencies of an object that has changed here and is about to change there.
-pub fn bring_needs_of(changed: ObjectAddress) -> Result<(), Report> {
-    provide_elsewhere(with_portable_printing(|| needed_besides(&[changed], Some(changed)))?)
-}
-
-/// Has the other nodes create those of `objects` that they lack.
-pub fn provide_elsewhere(objects: Vec<NeededObject>) -> Result<(), Report> {
-    if objects.is_empty() {
-        return Ok(());
-    }
-    send::send_to_all(&NodeCommand::Provide { objects, is_decided: false })
-}
-
-/// Creates a schema on the nodes that lack it, with the same privileges on all. The caller holds the DDL lock.
-pub fn schema_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
-    let address = (pg_sys::NamespaceRelationId.to_u32(), schema.to_u32());
-    lock_definition(address);
-    let objects = with_portable_printing(|| {
-        Ok([describe(&BTreeSet::from([address]), &[])?, aligning_steps(&[address])?].concat())
-    })?;
-    provide_elsewhere(objects)
-}
-
-/// Creates a schema's objects other than tables and sequences, with their dependencies, on the nodes that lack them.
-pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
-    let objects = with_portable_printing(|| {
-        let own: Vec<ObjectAddress> =
-            query_json_array(include_str!("in_schema.sql"), &[schema.into()])?;
-        if own.is_empty() {
-            return Ok(Vec::new());
-        }
-        let (defaults, own): (Vec<_>, _) =
-            own.into_iter().partition(|it| it.0 == DEFAULT_PRIVILEGES);
-        let needs = read_needs(&own)?;
-        let mut made = with_definitions(&needs);
-        made.extend(&own);
-        made.iter().copied().for_each(lock_definition);
-        // Default privileges come last: what is made before has its own privileges.
-        let defaults = describe(&defaults.into_iter().collect(), &[])?;
-        Ok([describe(&made, &needs)?, aligning_steps(&own)?, defaults].concat())
-    })?;
-    provide_elsewhere(objects)
-}
-
-/// Has every node run statements on the extension's catalogues, as part of the current schema change.
-pub fn note_everywhere(name: &str, statements: Vec<String>) -> Result<(), Report> {
-    let objects = vec![always(name, statements)];
-    provide(&objects, false)?;
-    provide_elsewhere(objects)
-}
-
 /// A step whose statements run unconditionally, as the owner of the catalogues.
 pub fn always(name: &str, definition: Vec<String>) -> NeededObject {
     let (name, attachments) = (name.to_owned(), Vec::new());
@@ -138,11 +72,11 @@ pub fn always(name: &str, definition: Vec<String>) -> NeededObject {
 }
 
 /// What objects of this node need besides tables, in an order in which it can be made.
-fn needed_by(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+pub fn needed_by(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     needed_besides(objects, None)
 }
 
-fn needed_besides(
+pub fn needed_besides(
     objects: &[ObjectAddress],
     left_out: Option<ObjectAddress>,
 ) -> Result<Vec<NeededObject>, Report> {
@@ -242,7 +176,7 @@ pub fn read_described(objects: &[ObjectAddress]) -> Result<Vec<Described>, Repor
 
 /// What makes these objects the same as here on a node that has had them before: functions, also those of triggers, and
 /// views must be equal, and privileges are set as they are here.
-fn aligning_steps(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+pub fn aligning_steps(objects: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
     let mut steps = Vec::new();
     for (catalog, _, mut object, owner, rights) in read_described(objects)? {
         let name = format!("rights on {}", object.name);
@@ -265,7 +199,7 @@ pub fn pairs(needs: &[Need]) -> Vec<(ObjectAddress, ObjectAddress)> {
 /// Locks an object and its privileges against local changes until this transaction ends. Waits for a transaction that
 /// is making one.
 #[allow(unsafe_code)]
-fn lock_definition((catalog, id): ObjectAddress) {
+pub fn lock_definition((catalog, id): ObjectAddress) {
     let lock = pg_sys::AccessShareLock as i32;
     let (class, shared, part) = rights_tag((catalog, id));
     // SAFETY: the locks go with the transaction, and into its prepared part.
