@@ -22,6 +22,7 @@ pub mod plan_dependencies;
 pub mod plans;
 pub mod privileges;
 pub mod relation;
+pub mod routing;
 pub mod rows;
 pub mod session;
 pub mod shared_memory;

@@ -78,6 +78,19 @@ pub enum Change {
     Other,
 }
 
+impl Change {
+    /// The numbers of the relations whose rows the message changes.
+    pub fn relations(&self) -> &[u32] {
+        match self {
+            Change::Insert { relation, .. }
+            | Change::Update { relation, .. }
+            | Change::Delete { relation, .. } => std::slice::from_ref(relation),
+            Change::Truncate { relations } => relations,
+            _ => &[],
+        }
+    }
+}
+
 /// A relation as the source knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relation {
@@ -87,8 +100,6 @@ pub struct Relation {
     pub name: String,
     /// Whether rows are told apart by all of their columns.
     pub is_full: bool,
-    /// The copy is several tables; not part of the message.
-    pub has_ranges: bool,
     /// The columns in the order of tuples: generated ones are there only if the source publishes them.
     pub columns: Vec<Column>,
 }
@@ -100,12 +111,6 @@ pub struct Column {
     pub name: String,
     /// Whether the column is part of the replica identity.
     pub is_key: bool,
-    /// OID of its type; means something for built-in types only.
-    pub type_oid: u32,
-    /// The copy computes it; not part of the message.
-    pub is_generated: bool,
-    /// The OID of its type in the copy, if that is a domain; not part of the message.
-    pub domain: Option<u32>,
 }
 
 /// A value in a tuple.
@@ -246,12 +251,12 @@ impl<'a> Reader<'a> {
         let column = |_| {
             let is_key = self.byte()? & 1 != 0;
             let name = self.string()?;
-            let type_oid = self.long()?;
+            let _type = self.long()?;
             self.skip(4)?;
-            Ok(Column { name, is_key, type_oid, is_generated: false, domain: None })
+            Ok(Column { name, is_key })
         };
         let columns = (0..count).map(column).collect::<Result<_, _>>()?;
-        Ok(Relation { id, name, is_full, has_ranges: false, columns })
+        Ok(Relation { id, name, is_full, columns })
     }
 
     fn tuple(&mut self, is_key: bool) -> Result<Tuple, Malformed> {
@@ -310,15 +315,8 @@ mod tests {
     #[test]
     fn a_message_that_is_cut_off_is_malformed() {
         let whole = b"R\0\0\0\x07s\0t\0d\0\x01\x01id\0\0\0\0\x14\xff\xff\xff\xff";
-        let (name, is_generated) = ("id".into(), false);
-        let column = Column { name, is_key: true, type_oid: 20, is_generated, domain: None };
-        let relation = Relation {
-            id: 7,
-            name: "t".into(),
-            is_full: false,
-            has_ranges: false,
-            columns: vec![column],
-        };
+        let column = Column { name: "id".into(), is_key: true };
+        let relation = Relation { id: 7, name: "t".into(), is_full: false, columns: vec![column] };
         assert_eq!(decode(whole), Ok(Change::Relation(relation)));
         for length in 0..whole.len() {
             assert_eq!(decode(&whole[..length]), Err(Malformed), "{length}");

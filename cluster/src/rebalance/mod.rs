@@ -3,7 +3,6 @@
 
 mod campaign;
 mod change;
-mod changes_as_sql;
 mod copied;
 mod pins;
 mod plan;
@@ -14,7 +13,6 @@ mod work;
 
 pub use campaign::{Campaign, CampaignStep};
 pub use change::{Change, Malformed, Relation, Tuple, Value, decode};
-pub use changes_as_sql::{ChangesAsSql, DomainValue, Statement};
 pub use copied::CopiedSnapshot;
 pub use pins::{Pin, open_nodes, owed_to_pins, plan_around};
 pub use plan::{Balance, Group, PlannedMove, choose_next};

@@ -196,7 +196,7 @@ unsafe fn inserts_one_row(plan: *mut pg_sys::ModifyTable) -> bool {
 pub enum Done {
     /// The slot to return to the executor; null if the remote side skipped the row.
     Row(*mut pg_sys::TupleTableSlot),
-    /// The row conflicts with an existing one, which [`super::resolving::resolve`] has to update.
+    /// The row conflicts with an existing one, which [`super::conflict_resolver::resolve`] has to update.
     Conflicting,
 }
 

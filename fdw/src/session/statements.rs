@@ -81,7 +81,7 @@ struct Inherited {
     /// The digest of text, types and user.
     digest: u128,
     name: u64,
-    /// A time at which the text matched the definitions, by [`handing_on::now`].
+    /// A time at which the text matched the definitions, by [`pool::now`].
     since: u64,
 }
 

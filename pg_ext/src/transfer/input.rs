@@ -58,7 +58,7 @@ pub fn with_base_types<R>(copy: pg_sys::Oid, work: impl FnOnce() -> R) -> Result
 }
 
 /// The names of the columns that have a domain as their type, each with the domain.
-pub fn domains_of(table: pg_sys::Oid) -> Result<Vec<(String, pg_sys::Oid)>, Report> {
+fn domains_of(table: pg_sys::Oid) -> Result<Vec<(String, pg_sys::Oid)>, Report> {
     let rows = queries::read_latest(
         pg_sys::AttributeRelationId,
         "SELECT a.attname, t.oid

@@ -456,3 +456,42 @@ fn a_domain_does_not_become_not_null_while_nulls_may_be_on_their_way() -> anyhow
         are_refused(session, &[("ALTER DOMAIN note SET NOT NULL", "55006")])
     })
 }
+
+/// Each way in which a copy finds a row: by its key or by its content, in one table or in a range.
+#[test]
+fn a_move_repeats_changes_in_every_kind_of_copy() -> anyhow::Result<()> {
+    const RANGES: &str = ", partition_by = 'n', partition_bounds = '{{minvalue,5},{5,maxvalue}}'";
+    const HISTORY: &str = "
+        INSERT INTO @ SELECT 1, g, g, (SELECT string_agg(md5(i::text || g), '') FROM generate_series(1, 400) i)
+            FROM generate_series(1, 8) g;
+        UPDATE @ SET v = v * 1.00 WHERE n % 2 = 0; UPDATE @ SET v = NULL WHERE n = 7;
+        UPDATE @ SET n = n + 10 WHERE n IN (1, 6); DELETE FROM @ WHERE n IN (4, 7)";
+    const SWAP: &str =
+        "BEGIN; UPDATE @ SET n = 3 WHERE v = 2; UPDATE @ SET n = 2 WHERE v = 3; COMMIT";
+    let cluster = TestCluster::with_unusual_defaults(2)?;
+    for (key, ranges, last) in [
+        (", PRIMARY KEY (k, n)", "", "SELECT"),
+        (", PRIMARY KEY (k, n)", RANGES, "SELECT"),
+        ("", RANGES, SWAP),
+        (", PRIMARY KEY (k, n) DEFERRABLE INITIALLY DEFERRED", "", SWAP),
+    ] {
+        let columns = format!(
+            "k int, n int, v numeric, long text, twice numeric GENERATED ALWAYS AS (2 * v) STORED{key}"
+        );
+        let session = cluster.session(1)?;
+        session.run(&format!(
+            "CREATE TABLE plain ({columns});
+             CREATE TABLE t ({columns}) WITH (distributed_by = 'k', num_parts = 1{ranges})"
+        ))?;
+        let write = |session: &Session, table| {
+            [HISTORY, last].iter().try_for_each(|sql| session.run(&sql.replace('@', table)))
+        };
+        write(&session, "plain")?;
+        during_move(&cluster, |source| write(source, "t"))?;
+        let rows =
+            |table| rows_of(&session, &format!("(SELECT k, n, v, md5(long), twice FROM {table})"));
+        assert_eq!(rows("t")?, rows("plain")?, "{key}{ranges}");
+        session.run("DROP TABLE plain; DROP TABLE t")?;
+    }
+    Ok(())
+}

@@ -1,12 +1,9 @@
 //! Applies the changes in a journal to the replicas.
 
-use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 
 use cluster::NodeId;
-use cluster::rebalance::{
-    Change, ChangesAsSql, Lsn, Malformed, Piece, Relation, Statement, decode, messages,
-};
+use cluster::rebalance::{Change, Lsn, Malformed, Piece, decode, messages};
 use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::Gid;
 use pg::Report;
@@ -15,12 +12,10 @@ use pgrx::prelude::*;
 
 use super::journal::{self, Journal};
 use super::local::{self, Held};
-use super::rows::Rows;
 use super::schema::wait_for_definition;
-use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries};
 use crate::partitions::lookup::owner_of;
-use crate::transfer::{execute, mark_generated, set_apply_settings};
+use crate::transfer::{ChangeApplier, set_apply_settings};
 
 /// The name of the table that holds the decisions of distributed transactions.
 const DECISIONS: &str = "commit_decision";
@@ -46,14 +41,9 @@ pub struct Applier {
     prepared: HashMap<String, Vec<u64>>,
     /// The targets by partition name.
     targets: HashMap<String, Target>,
-    /// Each relation as the source last described it, and with its generated columns marked.
-    relations: HashMap<u32, (Relation, Relation)>,
-    /// Tables that are being written in the current transaction.
-    rows: HashMap<u32, Rows>,
+    copies: ChangeApplier,
     /// Relations whose definitions are locked in the current transaction.
     locked: HashSet<u32>,
-    /// Converts changes to SQL for tables without a primary key.
-    converter: ChangesAsSql,
     /// The replica to which a row is being written.
     writing: Option<Held>,
 }
@@ -75,10 +65,8 @@ impl Applier {
             last_transaction: local::full_xid(xid.unwrap_or_default() as u32),
             prepared: HashMap::new(),
             targets: HashMap::new(),
-            relations: HashMap::new(),
-            rows: HashMap::new(),
             locked: HashSet::new(),
-            converter: ChangesAsSql::within(REPLICA_SCHEMA),
+            copies: ChangeApplier::new(REPLICA_SCHEMA, ActingAs::restricted),
             writing: None,
         };
         applier.next = journal.first();
@@ -140,7 +128,7 @@ impl Applier {
             }
             between(journal)?;
         }
-        self.rows.drain().for_each(|(_, rows)| rows.end());
+        self.copies.close();
         // SAFETY: a transaction is open, and may be assigned an id since it writes below.
         self.last_transaction = unsafe { pg_sys::GetTopFullTransactionId().value };
         queries::write(
@@ -196,7 +184,7 @@ impl Applier {
         if is_committed {
             self.begin_transaction()?;
             self.apply_transaction(journal, &pieces, Lsn(u64::MAX), &mut |_| Ok(()))?;
-            self.rows.drain().for_each(|(_, rows)| rows.end());
+            self.copies.close();
         }
         Ok(())
     }
@@ -255,112 +243,45 @@ impl Applier {
             let Piece { bytes, .. } = journal.piece(*number)?;
             for message in messages(&bytes) {
                 let change = decode(message.map_err(damaged)?).map_err(damaged)?;
-                self.take(change, at)?;
+                self.apply_change(change, at)?;
             }
             between(journal)?;
         }
-        match self.converter.finish() {
-            Some(statement) => self.execute(&statement),
-            None => Ok(()),
-        }
-    }
-
-    fn take(&mut self, change: Change, at: Lsn) -> Result<(), Report> {
-        let change = match change {
-            Change::Relation(relation) => return self.describe(relation),
-            Change::Truncate { relations } => {
-                let relations = relations.into_iter().filter(|id| self.is_wanted(*id, at));
-                let relations: Vec<_> = relations.collect();
-                // PostgreSQL empties no table that is in use.
-                relations.iter().filter_map(|id| self.rows.remove(id)).for_each(Rows::end);
-                Change::Truncate { relations }
-            }
-            Change::Insert { relation, .. }
-            | Change::Update { relation, .. }
-            | Change::Delete { relation, .. } => {
-                if !self.is_wanted(relation, at) {
-                    return Ok(());
-                }
-                if self.relations.get(&relation).is_some_and(|(it, _)| !it.is_full) {
-                    return self.write(relation, &change);
-                }
-                change
-            }
-            _ => return Ok(()),
-        };
-        for statement in self.converter.take(change).map_err(damaged)? {
-            self.execute(&statement)?;
-        }
         Ok(())
     }
 
-    fn describe(&mut self, relation: Relation) -> Result<(), Report> {
+    fn apply_change(&mut self, change: Change, at: Lsn) -> Result<(), Report> {
+        let Change::Relation(relation) = change else {
+            return change.relations().iter().try_for_each(|id| self.write(*id, &change, at));
+        };
         if self.locked.insert(relation.id) {
             wait_for_definition(&relation.name)?;
         }
-        let known = self.relations.get(&relation.id);
-        if known.is_some_and(|(known, _)| *known == relation) {
-            return Ok(());
-        }
-        let (id, mut marked) = (relation.id, relation.clone());
-        mark_generated(REPLICA_SCHEMA, &mut marked)?;
-        if let Some(rows) = self.rows.remove(&id) {
-            rows.end();
-        }
-        self.relations.insert(id, (relation, marked.clone()));
-        for statement in self.converter.take(Change::Relation(marked)).map_err(damaged)? {
-            self.execute(&statement)?;
-        }
+        self.copies.describe(relation);
         Ok(())
     }
 
-    /// Whether a change at this position is missing in the replica.
-    fn is_wanted(&self, relation: u32, at: Lsn) -> bool {
-        let target = self.relations.get(&relation).and_then(|(it, _)| self.targets.get(&it.name));
-        target.is_some_and(|target| target.since <= at)
-    }
-
-    fn write(&mut self, id: u32, change: &Change) -> Result<(), Report> {
-        let Some((_, relation)) = self.relations.get(&id) else { return Ok(()) };
-        let rows = match self.rows.entry(id) {
-            Entry::Occupied(rows) => rows.into_mut(),
-            Entry::Vacant(none) => {
-                let target = self.targets.get(&relation.name);
-                let table = find_by_name(REPLICA_SCHEMA, &relation.name);
-                // The worker connects again, and drops the replica if its table is still missing.
-                let (target, table) = target.zip(table).ok_or_else(replaced)?;
-                let rows = Rows::begin(table, relation, target.owner).ok_or_else(replaced)?;
-                if !rows.fits(relation) {
-                    let message =
-                        format!("the replica of partition {} has other columns", relation.name);
-                    return Err(Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, message));
-                }
-                none.insert(rows)
-            }
-        };
-        let is_decision = relation.name == DECISIONS;
+    /// Applies a change of relation `id`, if that has a replica here which lacks the changes at position `at`.
+    fn write(&mut self, id: u32, change: &Change, at: Lsn) -> Result<(), Report> {
+        let target = self.targets.get(self.copies.name(id)?).filter(|target| target.since <= at);
+        let Some(&Target { owner, replica, .. }) = target else { return Ok(()) };
+        let is_decision = replica.is_none();
         // Decisions that are older than the stream may have been copied already.
-        if is_decision && matches!(change, Change::Insert { new, .. } if rows.has(new)) {
+        if is_decision
+            && let Change::Insert { new, .. } = change
+            && self.copies.has_row(id, new, owner)?
+        {
             return Ok(());
         }
-        self.writing = self.targets.get(&relation.name).and_then(|target| target.replica);
-        if rows.write(change) || is_decision {
+        self.writing = replica;
+        if self.copies.apply(id, change, owner)? || is_decision {
             self.writing = None;
             return Ok(());
         }
         Err(Report::new(
             PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
-            format!("the replica of partition {} lacks a row", relation.name),
+            format!("the replica of partition {} lacks a row", self.copies.name(id)?),
         ))
-    }
-
-    fn execute(&mut self, statement: &Statement) -> Result<(), Report> {
-        let Some(target) = self.targets.get(&statement.relation) else { return Ok(()) };
-        let _restricted = ActingAs::restricted(target.owner);
-        self.writing = target.replica;
-        execute(statement, target.owner)?;
-        self.writing = None;
-        Ok(())
     }
 
     /// Sets up a new transaction, and reloads the targets if the replicas have changed.
@@ -373,8 +294,6 @@ impl Applier {
         if !local::have_changed() && !self.targets.is_empty() {
             return Ok(());
         }
-        // New tables may compute other columns.
-        self.relations.clear();
         self.targets.clear();
         let mut leaves = Vec::new();
         for held in local::all()?.iter().filter(|held| held.source == self.source) {
@@ -400,13 +319,6 @@ struct Unit {
 enum Ended {
     Committed { at: Lsn, pieces: Vec<u64> },
     Otherwise,
-}
-
-fn replaced() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "a replica was replaced while changes were brought into it",
-    )
 }
 
 fn damaged(error: Malformed) -> Report {

@@ -22,7 +22,6 @@ mod publisher;
 mod reads;
 mod receiver;
 mod reconciler;
-mod rows;
 mod schema;
 mod sql;
 mod stream;

@@ -2,9 +2,7 @@
 
 use std::collections::HashMap;
 
-use cluster::rebalance::{
-    CaughtUp, Change, ChangesAsSql, CopiedSnapshot, Lsn, Malformed, Relocation, Statement, decode,
-};
+use cluster::rebalance::{CaughtUp, Change, CopiedSnapshot, Lsn, Malformed, Relocation, decode};
 use cluster::sharding::MOVING_SCHEMA;
 use fdw::session;
 use pg::Report;
@@ -15,7 +13,7 @@ use super::destination::{MATCHES_KEY, key, terminate_writers};
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
 use crate::partitions::lookup::{Leaf, leaves, owner_of};
-use crate::transfer::{execute, mark_generated, set_apply_settings};
+use crate::transfer::{ChangeApplier, set_apply_settings};
 
 /// A round reads this many changes, and the rest of the transaction that exceeds the number.
 const CHANGES_PER_ROUND: u64 = 20_000;
@@ -112,11 +110,13 @@ struct Round {
 
 impl Round {
     fn run(&mut self, rows: &[Vec<Option<String>>]) -> Result<(), Report> {
-        let mut converter = ChangesAsSql::within(MOVING_SCHEMA);
+        // PostgreSQL defers no check within a restricted operation.
+        let mut copies = ChangeApplier::new(MOVING_SCHEMA, ActingAs::user);
         let mut is_wanted = false;
         let ends = commit_ends(rows)?;
         let mut transaction = 0;
         for row in rows {
+            check_for_interrupts!();
             self.changes += 1;
             let change = read(row)?;
             match change {
@@ -125,35 +125,32 @@ impl Round {
                     is_wanted = end > self.applied && !self.snapshot.has(xid);
                     transaction += 1;
                 }
-                Change::Commit { end } => {
-                    if let Some(statement) = converter.finish() {
-                        self.execute(&statement)?;
-                    }
-                    self.ends = self.ends.max(end);
-                }
+                Change::Commit { end } => self.ends = self.ends.max(end),
                 // A relation is described only once, possibly in a transaction that is skipped.
-                Change::Relation(mut relation) => {
-                    mark_generated(MOVING_SCHEMA, &mut relation)?;
-                    for statement in
-                        converter.take(Change::Relation(relation)).map_err(malformed)?
-                    {
-                        self.execute(&statement)?;
-                    }
-                }
-                change if is_wanted => {
-                    for statement in converter.take(change).map_err(malformed)? {
-                        self.execute(&statement)?;
-                    }
-                }
+                Change::Relation(relation) => copies.describe(relation),
+                change if is_wanted => self.apply(&mut copies, &change)?,
                 _ => {}
             }
         }
+        copies.close();
         Ok(())
     }
 
-    fn execute(&self, statement: &Statement) -> Result<(), Report> {
-        let owner = self.owners.get(&statement.relation).ok_or_else(|| damaged("owner"))?;
-        execute(statement, *owner)
+    fn apply(&self, copies: &mut ChangeApplier, change: &Change) -> Result<(), Report> {
+        for id in change.relations() {
+            let owner = self.owners.get(copies.name(*id)?).ok_or_else(|| damaged("owner"))?;
+            if !copies.apply(*id, change, *owner)? {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
+                    "the copy of a partition differs from the partition",
+                )
+                .detail(format!(
+                    "The copy of {} lacks a row that was changed.",
+                    copies.name(*id)?
+                )));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Sends the unmanaged objects that managed tables depend on. Schemas, types, functions, collations, extensions and the
+//! Finds the unmanaged objects that managed tables depend on. Schemas, types, functions, collations, extensions and the
 //! like that other nodes lack are created there first, as the roles that own them.
 //!
 //! PostgreSQL's own dependencies say which they are, and their definitions are read back from the catalogues. A node

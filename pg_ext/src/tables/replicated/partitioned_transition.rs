@@ -1,5 +1,6 @@
 //! The transition tables of a partitioned table, sorted by partitions.
 
+use pg::routing::Routing;
 use std::collections::BTreeMap;
 use std::ptr::null_mut;
 
@@ -43,11 +44,7 @@ pub unsafe fn each_partition(
         compat::begin_range_table(estate, table, null_mut());
         let root = PgBox::<pg_sys::ResultRelInfo>::alloc_node(NodeTag::T_ResultRelInfo).into_pg();
         pg_sys::InitResultRelInfo(root, table, 1, null_mut(), 0);
-        let node =
-            PgBox::<pg_sys::ModifyTableState>::alloc_node(NodeTag::T_ModifyTableState).into_pg();
-        ((*node).ps.state, (*node).operation) = (estate, pg_sys::CmdType::CMD_INSERT);
-        ((*node).resultRelInfo, (*node).rootResultRelInfo) = (root, root);
-        let routing = pg_guard_ffi_boundary(|| raw::ExecSetupPartitionTupleRouting(estate, table));
+        let routing = Routing::begin(estate, root);
         let context = pg_sys::MakePerTupleExprContext(estate);
         // A trigger may swallow a row on its way to another partition.
         let [before, after] =
@@ -58,12 +55,7 @@ pub unsafe fn each_partition(
             check_for_interrupts!();
             let pair = sides.each_mut().map(|rows| {
                 let row = rows.as_mut()?.next()?;
-                Some((
-                    pg_guard_ffi_boundary(|| {
-                        raw::ExecFindPartition(node, root, routing, row, estate)
-                    }),
-                    row,
-                ))
+                Some((routing.partition_of(row), row))
             });
             let fates = match pair {
                 [None, None] => break,
@@ -96,7 +88,7 @@ pub unsafe fn each_partition(
             stores.into_iter().filter(|it| !it.is_null()).for_each(|it| pg_sys::tuplestore_end(it));
         }
         pg_sys::ExecResetTupleTable((*estate).es_tupleTable, false);
-        pg_guard_ffi_boundary(|| raw::ExecCleanupTupleRouting(node, routing));
+        routing.end();
         pg_sys::FreeExecutorState(estate);
     }
     Ok(())

@@ -147,7 +147,7 @@ impl Gate {
         self.settled.load(SeqCst) >= self.incident.load(SeqCst)
     }
 
-    /// Counts the caller as waiting, until [`leave_queue`](Self::leave_line).
+    /// Counts the caller as waiting, until [`leave_queue`](Self::leave_queue).
     pub fn join_queue(&self) {
         self.waiting.fetch_add(1, SeqCst);
     }

@@ -1,0 +1,58 @@
+//! Finds the partitions that rows belong to, as PostgreSQL's logical replication does.
+
+use pgrx::PgBox;
+use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
+use pgrx::pg_sys::{self, NodeTag, ResultRelInfo};
+
+use crate::compat::raw;
+
+/// The tuple routing of a partitioned table. It keeps the partitions that it has found open.
+pub struct Routing {
+    node: *mut pg_sys::ModifyTableState,
+    routing: *mut pg_sys::PartitionTupleRouting,
+}
+
+#[allow(unsafe_code)]
+impl Routing {
+    /// Begins to route the rows of `root`.
+    ///
+    /// # Safety
+    /// `root` is a result relation of `estate` and partitioned. Both, and the current memory context, live until
+    /// [`Routing::end`]; after an error the value is not used.
+    pub unsafe fn begin(estate: *mut pg_sys::EState, root: *mut ResultRelInfo) -> Routing {
+        // SAFETY: routing reads only these fields of the node, and the table is open.
+        unsafe {
+            let node = PgBox::<pg_sys::ModifyTableState>::alloc_node(NodeTag::T_ModifyTableState)
+                .into_pg();
+            ((*node).ps.state, (*node).operation) = (estate, pg_sys::CmdType::CMD_INSERT);
+            ((*node).resultRelInfo, (*node).rootResultRelInfo) = (root, root);
+            let table = (*root).ri_RelationDesc;
+            Routing {
+                node,
+                routing: pg_guard_ffi_boundary(|| {
+                    raw::ExecSetupPartitionTupleRouting(estate, table)
+                }),
+            }
+        }
+    }
+
+    /// The partition of a row. Raises an error if there is none.
+    ///
+    /// # Safety
+    /// `row` holds a row in the layout of the partitioned table.
+    pub unsafe fn partition_of(&self, row: *mut pg_sys::TupleTableSlot) -> *mut ResultRelInfo {
+        let Routing { node, routing } = *self;
+        // SAFETY: `begin` has set the node up, and what it points to is alive.
+        unsafe {
+            pg_guard_ffi_boundary(|| {
+                raw::ExecFindPartition(node, (*node).resultRelInfo, routing, row, (*node).ps.state)
+            })
+        }
+    }
+
+    /// Closes the partitions.
+    pub fn end(self) {
+        // SAFETY: the caller of `begin` keeps the executor's state alive until now.
+        unsafe { pg_guard_ffi_boundary(|| raw::ExecCleanupTupleRouting(self.node, self.routing)) }
+    }
+}
