@@ -42,7 +42,7 @@ fn read_modules(folder: &Path, path: &[String]) -> Modules {
             let source = fs::read_to_string(file).unwrap();
             let lines = source.lines().take_while(|line| *line != "mod tests {");
             let code: Vec<_> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
-            modules.insert(path, code.join("\n"));
+            *modules.entry(path).or_default() += &code.join("\n");
         }
     }
     modules

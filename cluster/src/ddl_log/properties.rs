@@ -1,6 +1,7 @@
 //! Whatever is proposed in whatever order: no token is honoured twice, and a
 //! decision, once made, stays.
 
+use crate::TokenId;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;

@@ -125,9 +125,10 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::SystemIdentifier;
+    use crate::ddl_log::DdlCommand;
     use crate::jobs::JobCommand;
     use crate::metadata::founded::founded;
-    use crate::metadata::{DdlCommand, LogVersion, MetadataCommand, Outcome, ReplicaCommand};
+    use crate::metadata::{LogVersion, MetadataCommand, Outcome, ReplicaCommand};
 
     const FAILED: NodeId = NodeId(1);
     const TARGET: NodeId = NodeId(2);

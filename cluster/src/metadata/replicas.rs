@@ -123,8 +123,9 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ddl_log::DdlCommand;
+    use crate::metadata::MetadataCommand;
     use crate::metadata::founded::founded;
-    use crate::metadata::{DdlCommand, MetadataCommand};
 
     const NODE: NodeId = NodeId(1);
 

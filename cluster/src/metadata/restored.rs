@@ -218,7 +218,8 @@ fn behind(metadata: &Metadata, servers: &[(Survivor, String)], joining: &[NodeId
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{LogLimits, MetadataCommand, Outcome, SequenceBlock};
+    use crate::LogLimits;
+    use crate::metadata::{MetadataCommand, Outcome, SequenceBlock};
 
     const BOUNDS: SequenceBounds =
         SequenceBounds { first: 1, increment: 1, min: 1, max: 10_000, cycle: false };

@@ -170,8 +170,9 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ddl_log::DdlCommand;
     use crate::metadata::founded::founded;
-    use crate::metadata::{DdlCommand, MetadataCommand, StandbyCommand};
+    use crate::metadata::{MetadataCommand, StandbyCommand};
     use crate::restored_server::{Claim, Lack};
 
     const NODE: NodeId = NodeId(1);

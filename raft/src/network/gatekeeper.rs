@@ -78,8 +78,9 @@ impl Seen {
 
 #[cfg(test)]
 mod tests {
-    use cluster::metadata::{DdlCommand, LogLimits, MetadataCommand, NodeRecord, NodeState};
-    use cluster::{ClusterId, Credential, SystemIdentifier};
+    use cluster::ddl_log::DdlCommand;
+    use cluster::metadata::{MetadataCommand, NodeRecord, NodeState};
+    use cluster::{ClusterId, Credential, LogLimits, SystemIdentifier};
 
     use super::*;
     use crate::local::Request;

@@ -1,88 +1,44 @@
-//! The benchmark: shardman, stock postgres_fdw and plain PostgreSQL on the same
-//! machine, with the same data, interleaved run by run.
-//!
-//! [`compare`] runs everything: it starts the [`system`]s, fills their
-//! [`tables`], runs the workloads of the [`catalogue`] and counts round trips on
-//! the [`wire`]. [`report`] writes what came of it as Markdown.
+//! What the smaller benchmarks share.
 
-mod catalogue;
-mod client;
-mod compare;
-mod copies;
-mod cpu;
-mod keys;
-mod machine;
-mod markdown;
-mod options;
-mod report;
-mod reports;
-mod run;
-mod sample;
-mod servers;
-mod system;
-mod tables;
-mod tools;
-mod tpch;
-mod wire;
-mod workload;
+use std::process::Command;
 
-use std::fs;
-use std::sync::atomic::Ordering;
+use anyhow::{Context, ensure};
+use regress::{TestCluster, pg_config};
 
-use anyhow::Context;
-use clap::Parser;
-use tokio::signal::unix::{SignalKind, signal};
+/// Of the table whose rows [`print`] writes.
+pub const HEAD: &str = "| what | median | least | most |\n| --- | --- | --- | --- |";
 
-use crate::compare::{IS_INTERRUPTED, compare};
-use crate::keys::Keys;
-use crate::machine::Machine;
-use crate::options::Options;
-use crate::tools::Tools;
-
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
-    if options.list {
-        for workload in catalogue::workloads(&Keys::none()) {
-            println!("{:18} {}", workload.name, workload.description);
-        }
-        println!("{:18} round trips, counted on the wire", "wire");
-        return Ok(());
-    }
-    let tools = Tools::find()?;
-    let version = tools.postgres_version()?;
-    let machine = Machine::describe();
-    watch_signals()?;
-    let findings = compare(&tools, &options)?;
-    let text = report::text(&findings, &machine, &version, &options);
-    println!("{text}");
-    if let Some(path) = options.output() {
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent)
-                .with_context(|| format!("could not make {}", parent.display()))?;
-        }
-        fs::write(&path, &text).with_context(|| format!("could not write {}", path.display()))?;
-        eprintln!("bench: written to {}", path.display());
-    }
-    Ok(())
+/// Statements a second, of 8 clients of node 1. `:id` is one of the first `rows` numbers, `:new` a greater one.
+pub fn rate(
+    cluster: &TestCluster,
+    statement: &str,
+    settings: &str,
+    rows: u32,
+    seconds: u32,
+) -> anyhow::Result<f64> {
+    let script = cluster.dir().join("script");
+    let drawn =
+        format!("\\set id random(1, {rows})\n\\set new random({rows} + 1, {})", i64::MAX / 2);
+    std::fs::write(&script, format!("{drawn}\n{statement};\n"))?;
+    let output = Command::new(pg_config("--bindir")?.join("pgbench"))
+        .env("PGOPTIONS", settings)
+        .args(["--no-vacuum", "--client=8", "--protocol=prepared", "--time"])
+        .args([&seconds.to_string(), "--file"])
+        .arg(script)
+        .arg(cluster.superuser_connstr(1))
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let printed = String::from_utf8(output.stdout)?;
+    let rate = printed.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
+    Ok(rate.context("pgbench printed no rate")?.parse()?)
 }
 
-/// Servers outlive a program that is killed: on Ctrl-C and SIGTERM the
-/// benchmark ends after the present run and cleans up.
-fn watch_signals() -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (mut interrupt, mut terminate) = {
-        let _guard = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
-    std::thread::spawn(move || {
-        runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => (),
-                _ = terminate.recv() => (),
-            }
-        });
-        eprintln!("bench: interrupted; cleaning up after the present run …");
-        IS_INTERRUPTED.store(true, Ordering::Relaxed);
-    });
+/// Writes a row about figures that were measured.
+pub fn print(what: &str, figures: impl Iterator<Item = anyhow::Result<f64>>) -> anyhow::Result<()> {
+    let mut figures = figures.collect::<anyhow::Result<Vec<_>>>()?;
+    figures.sort_unstable_by(f64::total_cmp);
+    if let (Some(least), Some(most)) = (figures.first(), figures.last()) {
+        println!("| {what} | {:.2} | {least:.2} | {most:.2} |", figures[figures.len() / 2]);
+    }
     Ok(())
 }
