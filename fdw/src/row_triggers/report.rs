@@ -120,7 +120,8 @@ pub unsafe fn report(data: &TriggerData, is_action: bool) -> Result<Vec<u8>, Err
             true if when == 0 => bytes_of(pg_sys::get_rel_name(parent)),
             true => {
                 return Err(Report::not_supported("a BEFORE trigger of a table with ranges cannot fire for rows that another node changes by itself",
-                ).into());
+                )
+                .detail("The trigger has to fire on the coordinator, but rows that a forwarded statement, MERGE or a foreign key action changes do not pass through it.").into());
             }
         };
         let offset = pg_sys::FirstLowInvalidHeapAttributeNumber;

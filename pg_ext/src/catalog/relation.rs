@@ -109,4 +109,5 @@ pub fn no_such_table(table: TableId) -> Report {
         PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
         format!("table {table} of the cluster does not exist on this node"),
     )
+    .hint("Unless the table was just dropped, compare shardman.schema_digest() of the nodes.")
 }

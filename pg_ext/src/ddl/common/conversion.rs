@@ -16,7 +16,8 @@ pub fn check_session() -> Result<(), Report> {
     if is_node_session() || is_broadcasting() {
         return Err(Report::not_supported(
             "cannot distribute a table in a statement that runs on another node or in a broadcast",
-        ));
+        )
+        .hint("Connect to the node that has the table, and distribute it there."));
     }
     if level >= pg_sys::XACT_REPEATABLE_READ {
         return Err(Report::new(

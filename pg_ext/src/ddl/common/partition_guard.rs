@@ -66,7 +66,8 @@ pub unsafe fn check(statement: *mut pg_sys::Node) -> Result<(), Report> {
                     return Err(Report::new(
                         PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
                         "a foreign table cannot be a partition of a replicated table",
-                    ));
+                    )
+                    .detail("Every node stores all rows of a replicated table."));
                 }
                 not_in_leaf_schemas((*create).base.relation)
             }

@@ -38,7 +38,8 @@ impl TableKind {
                 return Err(unsupported(format!(
                     "an extension script cannot create a {} table",
                     self.word
-                )));
+                ))
+                .hint("Create the table with a separate statement, outside of the script."));
             }
             if !is_partition && !(*statement).inhRelations.is_null() {
                 return Err(unsupported(format!(

@@ -282,7 +282,8 @@ pub unsafe fn check_top_level(
         return Err(Report::not_supported(format!(
             "cannot run {} from another node's session",
             tag.to_string_lossy()
-        )));
+        ))
+        .hint("Connect to a node and run the statement directly."));
     }
     let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
     // SAFETY: `tag` is a static C string.

@@ -295,7 +295,8 @@ unsafe fn describe(
     if !tablespace.is_empty() {
         return Err(Report::not_supported(
             "TABLESPACE is not supported with CONCURRENTLY on sharded tables",
-        ));
+        )
+        .hint("Create the index without CONCURRENTLY, or move it afterwards with ALTER INDEX ... SET TABLESPACE."));
     }
     let definition = definition.ok_or_else(|| {
         Report::internal("could not read the index's definition").detail(described.clone())

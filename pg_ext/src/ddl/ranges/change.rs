@@ -112,7 +112,8 @@ pub fn begin(rel: pg_sys::Oid) -> Result<(TableId, SecondLevel), Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{name} is not a sharded table"),
-        ));
+        )
+        .hint("Look at shardman.sharded_tables."));
     };
     check_owner(rel)?;
     let level = ranges::of(table)?.ok_or_else(|| has_no_ranges(rel))?;

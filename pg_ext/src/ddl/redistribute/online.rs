@@ -274,7 +274,8 @@ impl<'a> Online<'a> {
                 "node {node}, which was to hold rows of table {}, was removed",
                 self.wanted.relation
             ),
-        ))
+        )
+        .hint("Run the statement again to copy the rows to the remaining nodes."))
     }
 
     /// Where partitions are, or the versions of an ordinary table's rows in the catalogues.
@@ -312,7 +313,8 @@ impl<'a> Online<'a> {
                     "partitions of {} have gone to other nodes meanwhile",
                     self.wanted.relation
                 ),
-            ),
+            )
+            .hint("Run the statement again when shardman.cmd_log shows no move or failover in progress."),
             _ => self.altered(),
         })
     }

@@ -281,7 +281,8 @@ impl Applier {
         Err(Report::new(
             PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
             format!("the replica of partition {} lacks a row", self.copies.name(id)?),
-        ))
+        )
+        .hint("The replica is rebuilt from its partition. Check in shardman.replicas that it gets in sync again."))
     }
 
     /// Sets up a new transaction, and reloads the targets if the replicas have changed.

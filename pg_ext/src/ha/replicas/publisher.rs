@@ -85,7 +85,8 @@ pub fn wait_for_replica_nodes(replica_nodes: &[NodeId]) -> Result<(), Report> {
         false => Err(Report::new(
             PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
             "nodes with replicas have not received the last changes in time",
-        )),
+        )
+        .hint("The job tries again by itself. Check the lag of the replica nodes in shardman.gv_stat_replication.")),
     }
 }
 

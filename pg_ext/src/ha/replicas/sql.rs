@@ -98,7 +98,8 @@ fn create(part_name: &str, node: i32) -> Result<i64, Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("partition \"{part_name}\" itself is on node {node}"),
-        ));
+        )
+        .hint("Choose a node other than the partition's owner for the replica."));
     }
     ranges::refuse_replicas(group)?;
     let part_name = part_name.to_owned();

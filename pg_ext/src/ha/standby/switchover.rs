@@ -142,7 +142,8 @@ fn wait_until_received(standby: &Standby, written: &str) -> Result<(), Report> {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
                 "the standby does not receive what the node has written last",
-            ));
+            )
+            .hint("Check the standby's lag in shardman.gv_stat_replication, and try again when it has caught up."));
         }
     }
     Ok(())

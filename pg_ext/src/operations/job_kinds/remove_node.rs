@@ -55,7 +55,8 @@ impl Kind for RemoveNode {
                 let (connstr, name) = (record.connstr.clone(), record.name.clone());
                 if driving.active_nodes().iter().all(|node| *node == self.node) {
                     let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
-                    return Err(Report::new(code, format!("node {} is the only one", self.node)));
+                    return Err(Report::new(code, format!("node {} is the only one", self.node))
+                        .hint("A node can be removed only while another one is active. Check their states in shardman.nodes."));
                 }
                 transaction::in_transaction(|| self.settle_its_intent())?;
                 if let Some(reason) = transaction::in_transaction(|| self.reason_to_wait(&name))? {
@@ -338,6 +339,7 @@ pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
     let home = home.ok_or_else(|| {
         let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
         Report::new(code, format!("node {node} is the only node of the cluster"))
+            .hint("A node can be removed only while another one is active. Check their states in shardman.nodes.")
     })?;
     let kind = JobKind::RemoveNode { node, force };
     submit::submit_as(kind, random_hex(16)?, current_user(), home)

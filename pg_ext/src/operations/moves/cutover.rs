@@ -107,7 +107,8 @@ fn registered_by(other: JobId, relocation: &Relocation) -> Result<Report, Report
             format!(
                 "what job {other} has left of partition {partition} of group {group} is not cleared away yet"
             ),
-        ));
+        )
+        .hint("The job tries again by itself."));
     }
     Ok(Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,

@@ -422,6 +422,7 @@ fn too_late() -> Report {
         PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
         "the last changes were not applied in time",
     )
+    .hint("The job tries again by itself. If this repeats, reduce the writes to the partition.")
 }
 
 fn open(member: &Member) -> Result<AutonomousConnection, Report> {

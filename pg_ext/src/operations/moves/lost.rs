@@ -72,6 +72,7 @@ fn group_of(rel: pg_sys::Oid) -> Result<TableId, Report> {
             PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
             format!("{} is not a sharded table", printed_name(rel)),
         )
+        .hint("The tables with lost partitions are listed in shardman.lost_parts.")
     })
 }
 

@@ -71,7 +71,8 @@ pub fn nodes_that_stay(wanted: &RebalanceGoal) -> Result<Vec<NodeId>, Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             "there is no node that could take the partitions",
-        ));
+        )
+        .hint("At least one active node must remain. Check the states in shardman.nodes, or add a node with shardman.add_node()."));
     }
     Ok(stay)
 }

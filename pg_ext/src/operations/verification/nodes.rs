@@ -163,7 +163,9 @@ pub fn check_caller() -> Result<(), Report> {
         return Ok(());
     }
     let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
-    Err(Report::new(code, "must be superuser to verify tables"))
+    Err(Report::new(code, "must be superuser to verify tables").detail(
+        "Verification reads every row, regardless of privileges and row-level security policies.",
+    ))
 }
 
 #[pg_extern(sql = false)]

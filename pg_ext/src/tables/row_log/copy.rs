@@ -40,6 +40,7 @@ pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             "no other node has the entries of the log that this one has missed",
         )
+        .hint("This node tries again by itself. Check in shardman.logs which nodes have applied the entries, and that one of them is reachable.")
     }))
 }
 
@@ -98,5 +99,6 @@ fn check_tables(
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "the tables of the log have changed on another node, and not yet here",
-    ))
+    )
+    .hint("This node tries again by itself, and catches up once it has applied the schema change."))
 }

@@ -33,7 +33,8 @@ pub unsafe fn record_target(leaf: pg_sys::Relation, fired: FiredBySender) -> Res
     if triggers.unwrap_or_default().iter().any(|it| it.tgdeferrable && fired.has(it)) {
         return Err(Report::not_supported(
             "a deferrable trigger of a table with ranges cannot fire for rows of other nodes",
-        ));
+        )
+        .hint("If the trigger need not wait for the commit, create it as NOT DEFERRABLE."));
     }
     // The call of a built-in function cannot be skipped, and would undo what later triggers have done.
     let is_before = |it: &&pg_sys::Trigger| {
