@@ -259,7 +259,7 @@ pub trait ClusterMap: Sync {
     }
 
     /// Whether a transaction that is being rolled back may roll its prepared
-    /// parts back too. If not, somebody else finishes them. Called in ABORT:
+    /// parts back too. If not, another process finishes them. Called in ABORT:
     /// must not raise.
     fn may_roll_back_prepared(&self) -> bool {
         true

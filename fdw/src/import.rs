@@ -157,7 +157,7 @@ unsafe fn definitions(
             .collect();
         ((*statement).list_type, names.join(&b", "[..]))
     };
-    // Partitions come with their table, unless somebody asks for them by name.
+    // Partitions come with their table, unless the statement names them.
     let (word, ends): (&[u8], bool) = match kind {
         ImportForeignSchemaType::FDW_IMPORT_SCHEMA_LIMIT_TO => (b" AND c.relname IN (", true),
         ImportForeignSchemaType::FDW_IMPORT_SCHEMA_EXCEPT => {

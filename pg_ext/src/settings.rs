@@ -161,7 +161,7 @@ pub fn read_replicas() -> bool {
     READ_REPLICAS.get() && !GLOBAL_STATEMENT_SNAPSHOT.get()
 }
 
-/// After what time replicas of a node that is gone are made anew elsewhere.
+/// After what time replicas of an unreachable node are rebuilt elsewhere.
 pub fn replica_timeout() -> Duration {
     Duration::from_secs(REPLICA_TIMEOUT.get().unsigned_abs().into())
 }

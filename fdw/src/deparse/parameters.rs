@@ -131,7 +131,7 @@ impl Parameters {
     }
 }
 
-/// A parameter with its type, if that is one that a user made: the other side is not told its OID, and
+/// A parameter with its type, if that is one that a user made: the other side is not sent its OID, and
 /// cannot always infer it.
 ///
 /// # Safety

@@ -2,8 +2,8 @@
 //! session.
 //!
 //! The triggers are those of the parent. PostgreSQL fires a foreign table's triggers around the wrapper's changes, so
-//! the remote partition is made to look as if it had them. An alias of the leaf tells the row's owner not to fire its
-//! own.
+//! the remote partition is made to look as if it had them. An alias of the leaf instructs the row's owner not to fire
+//! its own.
 //!
 //! Triggers that only read or change their own row fire on its owner, which saves a round trip (`reach`). That applies
 //! to all BEFORE triggers of a table or to none, since each sees the result of the previous one, and to all AFTER

@@ -2,7 +2,7 @@
 //!
 //! All scans of one node share its session, each with a portal of its own; their
 //! chunks come back in the order in which they were asked for. So only the scan
-//! whose chunk comes first watches the socket, and whoever reads from the socket
+//! whose chunk comes first watches the socket, and the scan that reads from the socket
 //! hands out what arrived to all. A scan is reported pending only when its chunk
 //! is not in user space: the socket would never announce that one again.
 #![allow(unsafe_code)]

@@ -1,6 +1,6 @@
 //! Statistics for leaves on other nodes, from a leaf that is here.
 //!
-//! A remote partition has none of its own until somebody analyses it. The partitions of a sharded table are alike, and
+//! A remote partition has none of its own until it is analysed. The partitions of a sharded table are alike, and
 //! autovacuum keeps those that are here analysed.
 #![allow(unsafe_code)]
 

@@ -124,7 +124,7 @@ impl StatementCache {
     ) -> Lookup {
         self.clock += 1;
         let clock = self.clock;
-        // Whoever remembers the statement hands over the same text, which need not be
+        // A caller that remembers the statement hands over the same text, which need not be
         // compared with that of each partition.
         let is_of = |e: &Entry| e.user == user && *e.types == *types;
         let entries = &self.entries;

@@ -15,7 +15,7 @@ use crate::strings::text_of;
 pub const PUBLISHES_GENERATED: &str =
     if cfg!(feature = "pg18") { " WITH (publish_generated_columns = stored)" } else { "" };
 
-/// Whether somebody has granted a role to a member. From 16 on several roles may have.
+/// Whether a role has been granted to a member. From 16 on there may be several grantors.
 pub fn was_granted(role: pg_sys::Oid, member: pg_sys::Oid) -> bool {
     let cache = pg_sys::SysCacheIdentifier::AUTHMEMROLEMEM as i32;
     let none = pg_sys::Datum::null();

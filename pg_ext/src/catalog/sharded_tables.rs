@@ -121,7 +121,7 @@ pub fn unregister_table(table: TableId) -> Result<(), Report> {
 }
 
 /// Makes all backends read the catalogue of sharded tables again. To be called
-/// by whoever wrote it by other means than this module.
+/// after writing it by other means than this module.
 pub fn note_changed_tables() -> Result<(), Report> {
     invalidate()
 }

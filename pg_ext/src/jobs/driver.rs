@@ -25,7 +25,7 @@ pub struct JobDriver {
     index: LogIndex,
 }
 
-/// Drives a job to its end, or until the log has given it to somebody else.
+/// Drives a job to its end, or until the log has given it to another driver.
 pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
     let Some(mut driving) = JobDriver::take(id, attempt)? else { return Ok(()) };
     let kind = kind_of(&driving.job.kind);

@@ -50,7 +50,7 @@ impl Address {
         })?;
         // The metadata log keeps the mode without the files, so the mode that a file implies is written out.
         tls.mode = tls.chosen_mode();
-        // The cluster's own authority, or whoever else the administrators trust.
+        // The cluster's own authority, or any other that the administrators trust.
         tls.fill(&Options { root: Some(folder().join("root.crt")), ..Options::default() });
         let host = match config.get_hosts() {
             [Host::Tcp(name)] => name.clone(),

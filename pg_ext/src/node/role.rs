@@ -28,7 +28,7 @@ fn random(bytes: usize) -> Result<Vec<u8>, Report> {
 /// Lets node sessions log in with the credential, as a SCRAM verifier.
 ///
 /// It has one iteration. More would make passwords that people choose harder to guess,
-/// and cost whoever connects CPU time; the credential is 32 random bytes.
+/// and cost each connecting backend CPU time; the credential is 32 random bytes.
 pub fn set_credential(credential: &Credential) -> Result<(), Report> {
     let password = CString::new(credential.0.as_str()).map_err(|error| {
         Report::new(PgSqlErrorCode::ERRCODE_INVALID_PASSWORD, "the credential is malformed")

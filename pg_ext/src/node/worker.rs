@@ -164,7 +164,7 @@ pub fn reread_settings() -> bool {
     is_requested
 }
 
-/// Waits until somebody wakes this worker, or for this time; false if it is to
+/// Waits until another process wakes this worker, or for this time; false if it is to
 /// end, or its server is gone.
 pub fn wait(time: Duration) -> bool {
     if is_shutdown_requested() {

@@ -11,7 +11,7 @@
 //!
 //! When a transaction fails the sender has heard so and names the user again.
 //! Should it not have, its next statement is refused: nothing ever runs as
-//! somebody else.
+//! another user.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::c_void;

@@ -59,7 +59,7 @@ pub fn is_called_by_node(function: &str) -> bool {
     arguments.is_some_and(|rest| rest.starts_with(b"(")) && is_node_session()
 }
 
-/// Has this backend wait for its client's messages in recv(), which costs it and whoever
+/// Has this backend wait for its client's messages in recv(), which costs it and the process that
 /// wakes it a third less than PostgreSQL's wait for readiness and the reads around that.
 /// PostgreSQL goes on to that wait when nothing has come for a while; a signal ends a wait
 /// in recv(), but for one that comes just before it, which is heeded so much later. For

@@ -3,7 +3,7 @@
 //! Such a snapshot sees no row of the partition: on the source the table is gone, on the destination the rows were
 //! written after it was taken. Under READ COMMITTED, too, a snapshot may be older than the locks that its statement has
 //! waited for (EXECUTE, statements of stable functions). So a statement that uses a table of the group with a snapshot
-//! that does not see the move gets a new one, if it may, or is told to run the transaction again. The same holds for
+//! that does not see the move gets a new one, if it may, or fails with a serialization error. The same holds for
 //! tables that were filled with the rows of others, and for copies of replicated tables that have caught up
 //! (`schema_change::cutover_record`).
 #![allow(unsafe_code)]

@@ -4,12 +4,12 @@
 //! the average but what PostgreSQL's own Partial Aggregate would hand to its
 //! Finalize Aggregate. In a node session's top-level statement the wrapping is
 //! taken off after analysis, the aggregate is marked as one that stops before
-//! its final function, and the plan's Agg node is told so. So the state is
+//! its final function, as is the plan's Agg node. So the state is
 //! exactly that of a local partial aggregate, for every aggregate that has one.
 //! It is safe to finalise: it comes from a node, by its credential, and all
 //! nodes have one major version.
 //!
-//! Contract with `fdw::deparse::grouped`, the sending end: such calls stand at
+//! Contract with `fdw::deparse::query`, the sending end: such calls stand at
 //! the top of the target list of a query over one leaf; every aggregate of that
 //! query is partial (of those without final function state and result are the
 //! same); their declared transition types are not polymorphic.
@@ -97,7 +97,7 @@ pub unsafe fn is_wanted(query: *mut pg_sys::Query) -> bool {
     }
 }
 
-/// Tells the plan's aggregates to return states.
+/// Makes the plan's aggregates return states.
 ///
 /// # Safety
 /// `planned` is a fresh plan of a query for which [`is_wanted`] holds.

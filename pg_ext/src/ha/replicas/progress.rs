@@ -92,7 +92,7 @@ impl Progress {
     /// The transaction after which the replicas have everything that has been received.
     ///
     /// There is none while a part of a distributed transaction is prepared on the source: its client
-    /// may have been told of the commit, and only the source makes readers wait for it.
+    /// may have seen the commit succeed, and only the source makes readers wait for it.
     pub fn complete_since(&self) -> Option<u64> {
         let applied = self.applied.load(Ordering::Acquire);
         let by = self.applied_by.load(Ordering::Acquire);

@@ -18,7 +18,7 @@ use crate::node::{credential, session_kind};
 /// long as it may be a member.
 pub fn leave_cluster() -> Result<(), Report> {
     let identity = my_identity()?;
-    // Whoever calls it in a node session has seen the removal done.
+    // A caller in a node session has seen the removal done.
     if !session_kind::is_node_session() && !is_removed(identity.node_id)? {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

@@ -51,7 +51,7 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     let leaves = leaves(relocation)?;
     let present =
         leaves.iter().filter(|leaf| find_by_name(MOVING_SCHEMA, &leaf.name).is_some()).count();
-    // Made in one transaction: all or none, unless somebody dropped one.
+    // Made in one transaction: all or none, unless a user dropped one.
     let has_leaves = present > 0;
     let is_whole = present == leaves.len();
     let query =

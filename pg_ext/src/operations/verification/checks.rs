@@ -50,7 +50,7 @@ const OF_SHARDED_TABLES: &[(&str, Check)] = &[
 const OF_REPLICATED_TABLES: &[(&str, Check)] =
     &[("enforced keys", enforced_keys), ("copies", copies), ("foreign keys", foreign_keys)];
 
-/// Runs all checks of a table, and tells `progress` when one begins.
+/// Runs all checks of a table, and calls `progress` when one begins.
 pub fn run(nodes: &Nodes, rel: Oid, progress: &dyn Fn(&str)) -> Result<Vec<Finding>, Report> {
     // A table that was dropped since it was listed has nothing to verify.
     let Some(table) = Table::lock(nodes, rel)? else { return Ok(Vec::new()) };

@@ -91,7 +91,7 @@ impl InitialCopy {
         Ok(())
     }
 
-    /// Statements that tell the other end which entries of logs are in the rows that [`add`](Self::add) sends.
+    /// Statements that record on the receiving node which entries of logs are in the rows that [`add`](Self::add) sends.
     pub fn log_positions(&self) -> Result<Vec<String>, Report> {
         let statements = queries::read_with(
             &|| self.snapshot,

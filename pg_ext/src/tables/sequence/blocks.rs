@@ -121,7 +121,7 @@ pub fn install(
         begun?;
         // SAFETY: the end of what this process has written last.
         unsafe { pg_sys::XLogFlush(pg_sys::XactLastRecEnd) };
-        // Somebody may have set the sequence meanwhile, which has made the block void.
+        // Another backend may have set the sequence meanwhile, which has made the block void.
         let (count, order) = (i64::from(count), Ordering::Relaxed);
         slot.left.compare_exchange(ours, count, order, order).ok();
         return Ok(());

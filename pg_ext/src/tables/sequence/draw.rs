@@ -163,7 +163,7 @@ fn check_privileges(rel: pg_sys::Oid) -> Result<(), Report> {
     Err(Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, denied))
 }
 
-/// Takes a new block, unless somebody else on this node just has.
+/// Takes a new block, unless another backend on this node just has.
 #[allow(unsafe_code)]
 fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
     let rel = sequence.rel;

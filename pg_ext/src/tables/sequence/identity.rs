@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 use super::support::our_nextval;
 use crate::catalog::registry;
 
-/// The collation that a call made here is given: whoever may insert into the table needs no privileges on its sequence.
+/// The collation that a call made here is given: inserting into the table needs no privileges on its sequence.
 /// A user's call has none, since its argument is of a type without collations.
 const IDENTITY: pg_sys::Oid = pg_sys::C_COLLATION_OID;
 

@@ -23,7 +23,7 @@ const WRITING: u32 = 1;
 const GIVEN: u32 = 2;
 
 /// Ends a wait for a lock, or for the DDL lock, with 40P01, if the process still waits as it did `since` (microseconds
-/// of the Unix epoch). False if it does not, or if somebody is ending it already.
+/// of the Unix epoch). False if it does not, or if another process is ending it already.
 pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
     // SAFETY: finds the PGPROC or null; PGPROCs are never freed, and what is read may change any time, which is why the
     // backend checks again.

@@ -159,7 +159,7 @@ impl Gate {
         }
     }
 
-    /// Wakes whoever waits. Raises no error.
+    /// Wakes all waiters. Raises no error.
     #[allow(unsafe_code)]
     pub fn broadcast(&self) {
         // SAFETY: an initialised condition variable in shared memory; the call

@@ -166,7 +166,7 @@ pub fn is_commit_unconfirmed() -> bool {
     IS_UNSURE.get()
 }
 
-/// Whether no follower that could be promoted lacks the WAL up to `written`. If somebody has emptied
+/// Whether no follower that could be promoted lacks the WAL up to `written`. If a user has emptied
 /// `synchronous_standby_names`, that is known only once the log calls none in sync.
 fn is_safe(written: pg_sys::XLogRecPtr) -> bool {
     match compat::do_commits_wait() {
