@@ -7,22 +7,12 @@ use std::fmt;
 pub struct SqlState([u8; 5]);
 
 impl SqlState {
-    /// 0A000
-    pub const FEATURE_NOT_SUPPORTED: SqlState = SqlState(*b"0A000");
     /// 08001
     pub const UNABLE_TO_ESTABLISH_CONNECTION: SqlState = SqlState(*b"08001");
     /// 08006
     pub const CONNECTION_FAILURE: SqlState = SqlState(*b"08006");
     /// 08007
     pub const TRANSACTION_RESOLUTION_UNKNOWN: SqlState = SqlState(*b"08007");
-    /// 08P01
-    pub const PROTOCOL_VIOLATION: SqlState = SqlState(*b"08P01");
-    /// 21000
-    pub const CARDINALITY_VIOLATION: SqlState = SqlState(*b"21000");
-    /// 2201W
-    pub const INVALID_ROW_COUNT_IN_LIMIT_CLAUSE: SqlState = SqlState(*b"2201W");
-    /// 22023
-    pub const INVALID_PARAMETER_VALUE: SqlState = SqlState(*b"22023");
     /// 23502
     pub const NOT_NULL_VIOLATION: SqlState = SqlState(*b"23502");
     /// 23514
@@ -31,18 +21,10 @@ impl SqlState {
     pub const NO_ACTIVE_TRANSACTION: SqlState = SqlState(*b"25P01");
     /// 25P02
     pub const IN_FAILED_TRANSACTION: SqlState = SqlState(*b"25P02");
-    /// 27000
-    pub const TRIGGERED_DATA_CHANGE_VIOLATION: SqlState = SqlState(*b"27000");
     /// 28000
     pub const INVALID_AUTHORIZATION: SqlState = SqlState(*b"28000");
     /// 28P01
     pub const INVALID_PASSWORD: SqlState = SqlState(*b"28P01");
-    /// 2F003
-    pub const PASSWORD_REQUIRED: SqlState = SqlState(*b"2F003");
-    /// 42501
-    pub const INSUFFICIENT_PRIVILEGE: SqlState = SqlState(*b"42501");
-    /// 42704
-    pub const UNDEFINED_OBJECT: SqlState = SqlState(*b"42704");
     /// 40001
     pub const SERIALIZATION_FAILURE: SqlState = SqlState(*b"40001");
     /// 42P01
@@ -51,16 +33,6 @@ impl SqlState {
     pub const TOO_MANY_CONNECTIONS: SqlState = SqlState(*b"53300");
     /// 55000
     pub const WRONG_STATE: SqlState = SqlState(*b"55000");
-    /// 57014
-    pub const QUERY_CANCELED: SqlState = SqlState(*b"57014");
-    /// 58000
-    pub const SYSTEM_ERROR: SqlState = SqlState(*b"58000");
-    /// HV00Q
-    pub const FDW_SCHEMA_NOT_FOUND: SqlState = SqlState(*b"HV00Q");
-    /// HV00D
-    pub const FDW_INVALID_OPTION_NAME: SqlState = SqlState(*b"HV00D");
-    /// HV00L
-    pub const FDW_UNABLE_TO_CREATE_EXECUTION: SqlState = SqlState(*b"HV00L");
     /// XX000
     pub const INTERNAL: SqlState = SqlState(*b"XX000");
 
