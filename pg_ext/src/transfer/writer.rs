@@ -13,6 +13,7 @@ use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use super::by_content::find_row;
+use super::executor::RowExecutor;
 use super::input::Input;
 use crate::catalog::ActingAs;
 
@@ -21,7 +22,7 @@ pub type ActAs = fn(pg_sys::Oid) -> ActingAs;
 
 /// A table that is being written, until the transaction ends.
 pub struct TableWriter {
-    relation: pg_sys::Relation,
+    table: RowExecutor,
     /// The partition as its source has described it.
     sent: Relation,
     /// The index of the primary key, if rows are found by it.
@@ -39,15 +40,6 @@ pub struct TableWriter {
     columns: Vec<Option<usize>>,
     /// The input function of each local column; `None` for a dropped one.
     inputs: Vec<Option<Input>>,
-    estate: *mut pg_sys::EState,
-    result: *mut pg_sys::ResultRelInfo,
-    epq: pg_sys::EPQState,
-    /// The key that is looked for.
-    key: *mut pg_sys::TupleTableSlot,
-    /// The existing row.
-    found: *mut pg_sys::TupleTableSlot,
-    /// The new row.
-    row: *mut pg_sys::TupleTableSlot,
 }
 
 impl TableWriter {
@@ -76,60 +68,35 @@ impl TableWriter {
                 (!it.attisdropped).then(|| Input::of(it.atttypid, it.atttypmod))
             };
             let inputs = attributes.iter().map(input).collect();
-            let estate = pg_sys::CreateExecutorState();
-            compat::begin_range_table(estate, relation, std::ptr::null_mut());
-            let result =
-                PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo)
-                    .into_pg();
-            pg_sys::InitResultRelInfo(result, relation, 1, std::ptr::null_mut(), 0);
-            (*estate).es_opened_result_relations =
-                pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
-            pg_sys::ExecOpenIndices(result, false);
-            pg_sys::AfterTriggerBeginQuery();
-            let slot =
-                || pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
+            let executor = RowExecutor::begin(relation);
             let has_ranges =
                 (*(*relation).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE;
             Ok(TableWriter {
-                relation,
                 sent: sent.clone(),
                 searched: table,
-                routing: has_ranges.then(|| Routing::begin(estate, result)),
+                routing: has_ranges.then(|| Routing::begin(executor.estate, executor.result)),
                 ranges: HashMap::new(),
                 act_as,
                 index,
                 owner,
                 columns,
                 inputs,
-                estate,
-                result,
-                epq: compat::init_eval_plan_qual(estate),
-                key: slot(),
-                found: pg_sys::table_slot_create(relation, std::ptr::null_mut()),
-                row: slot(),
+                table: executor,
             })
         }
     }
 
     /// Checks the deferrable constraints and closes the table.
-    pub fn close(mut self) {
+    pub fn close(self) {
         self.ranges.into_values().for_each(TableWriter::close);
         if let Some(routing) = self.routing {
             routing.end();
         }
         let _acting = (self.act_as)(self.owner);
-        // SAFETY: `open` has created each of these in this transaction, and `self` is consumed.
-        unsafe {
-            pg_sys::AfterTriggerEndQuery(self.estate);
-            pg_sys::EvalPlanQualEnd(&raw mut self.epq);
-            pg_sys::ExecCloseResultRelations(self.estate);
-            for slot in [self.key, self.found, self.row] {
-                pg_sys::ExecDropSingleTupleTableSlot(slot);
-            }
-            pg_sys::ExecResetTupleTable((*self.estate).es_tupleTable, false);
-            pg_sys::FreeExecutorState(self.estate);
-            pg_sys::table_close(self.relation, pg_sys::NoLock as i32);
-        }
+        let relation = self.table.relation;
+        self.table.end();
+        // SAFETY: `open` has opened the relation in this transaction, and `self` is consumed.
+        unsafe { pg_sys::table_close(relation, pg_sys::NoLock as i32) }
     }
 
     /// Replaces the row `old` by `new`: an INSERT has no `old`, a DELETE no `new`. False if `old` is not there.
@@ -148,17 +115,14 @@ impl TableWriter {
                 return Ok(false);
             }
             if let Some(new) = new {
-                it.fill(it.row, new, old.is_some())?;
+                it.fill(it.table.row, new, old.is_some())?;
             }
-            (*it.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
-            let (result, estate, epq) = (it.result, it.estate, &raw mut it.epq);
+            (*it.table.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
             match (old, new) {
                 (None, None) => {}
-                (None, Some(_)) => pg_sys::ExecSimpleRelationInsert(result, estate, it.row),
-                (Some(_), None) => pg_sys::ExecSimpleRelationDelete(result, estate, epq, it.found),
-                (Some(_), Some(_)) => {
-                    pg_sys::ExecSimpleRelationUpdate(result, estate, epq, it.found, it.row)
-                }
+                (None, Some(_)) => it.table.insert(),
+                (Some(_), None) => it.table.delete(),
+                (Some(_), Some(_)) => it.table.update(),
             }
             Ok(true)
         })
@@ -175,8 +139,8 @@ impl TableWriter {
         let Some(routing) = self.routing.take() else { return Ok(None) };
         // SAFETY: `key` has the table's layout, and routing returns an open partition.
         let range = self.for_one_row(|it| unsafe {
-            it.fill(it.key, row, false)?;
-            Ok((*(*routing.partition_of(it.key)).ri_RelationDesc).rd_id)
+            it.fill(it.table.key, row, false)?;
+            Ok((*(*routing.partition_of(it.table.key)).ri_RelationDesc).rd_id)
         });
         self.routing = Some(routing);
         Ok(Some(match self.ranges.entry(range?) {
@@ -195,20 +159,17 @@ impl TableWriter {
         work: impl FnOnce(&mut Self) -> Result<R, Report>,
     ) -> Result<R, Report> {
         let _acting = (self.act_as)(self.owner);
-        // SAFETY: the slots are cleared before the memory that they point into is given back.
+        // SAFETY: the executor state exists until `close`, and owns the memory context.
         unsafe {
-            let context = match (*self.estate).es_per_tuple_exprcontext {
-                none if none.is_null() => pg_sys::MakePerTupleExprContext(self.estate),
+            let context = match (*self.table.estate).es_per_tuple_exprcontext {
+                none if none.is_null() => pg_sys::MakePerTupleExprContext(self.table.estate),
                 context => context,
             };
             let before = pg_sys::MemoryContextSwitchTo((*context).ecxt_per_tuple_memory);
             pg_sys::CommandCounterIncrement();
             let result = work(self);
-            for slot in [self.key, self.found, self.row] {
-                pg_sys::ExecClearTuple(slot);
-            }
             pg_sys::MemoryContextSwitchTo(before);
-            pg_sys::MemoryContextReset((*context).ecxt_per_tuple_memory);
+            self.table.forget_row();
             result
         }
     }
@@ -219,19 +180,12 @@ impl TableWriter {
     unsafe fn find(&mut self, sent: &Tuple) -> Result<bool, Report> {
         // SAFETY: the slots and the index belong to the open relation, and `key` has a value of each column's type.
         unsafe {
-            self.fill(self.key, sent, false)?;
+            self.fill(self.table.key, sent, false)?;
             if let Some(index) = self.index {
-                let lock = pg_sys::LockTupleMode::LockTupleExclusive;
-                return Ok(pg_sys::RelationFindReplTupleByIndex(
-                    self.relation,
-                    index,
-                    lock,
-                    self.key,
-                    self.found,
-                ));
+                return Ok(self.table.find(index, pg_sys::LockTupleMode::LockTupleExclusive));
             }
             let (key, attributes) =
-                (&*self.key, compat::attributes((*self.key).tts_tupleDescriptor));
+                (&*self.table.key, compat::attributes((*self.table.key).tts_tupleDescriptor));
             let columns = self.sent.columns.iter().zip(&sent.values).zip(&self.columns);
             let columns = columns.filter_map(|((column, value), position)| {
                 let at = position.filter(|_| column.is_key && *value != Value::Unchanged)?;
@@ -242,10 +196,10 @@ impl TableWriter {
             let position = find_row(&qualified_name(self.searched), columns)?;
             Ok(position.is_some_and(|mut at| {
                 pg_sys::table_tuple_fetch_row_version(
-                    self.relation,
+                    self.table.relation,
                     &raw mut at,
                     &raw mut pg_sys::SnapshotSelfData,
-                    self.found,
+                    self.table.found,
                 )
             }))
         }
@@ -268,9 +222,17 @@ impl TableWriter {
             pg_sys::ExecClearTuple(slot);
             let count = self.inputs.len();
             if keeps {
-                pg_sys::slot_getallattrs(self.found);
-                std::ptr::copy_nonoverlapping((*self.found).tts_values, (*slot).tts_values, count);
-                std::ptr::copy_nonoverlapping((*self.found).tts_isnull, (*slot).tts_isnull, count);
+                pg_sys::slot_getallattrs(self.table.found);
+                std::ptr::copy_nonoverlapping(
+                    (*self.table.found).tts_values,
+                    (*slot).tts_values,
+                    count,
+                );
+                std::ptr::copy_nonoverlapping(
+                    (*self.table.found).tts_isnull,
+                    (*slot).tts_isnull,
+                    count,
+                );
             } else {
                 std::ptr::write_bytes((*slot).tts_isnull, 1, count);
             }

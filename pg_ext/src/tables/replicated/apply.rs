@@ -35,6 +35,7 @@ use crate::node::identity;
 use crate::node::worker::default_search_path;
 use crate::rpc::node_session::is_called_by_node;
 use crate::tables::triggers::reports;
+use crate::transfer::RowExecutor;
 
 thread_local! {
     static APPLYING: Cell<bool> = const { Cell::new(false) };
@@ -160,7 +161,7 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
             }
             let mut target = Target::begin(relation, checks)?;
             target.delete_all();
-            target.end();
+            target.table.end();
             Ok(())
         } else {
             let mut target = Target::begin(relation, checks)?;
@@ -170,11 +171,11 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
                 target.by_content = Some((found, RowDigest::default()));
             }
             let late_keys = (table.log.is_some() && are_unordered(changes))
-                .then(|| LateKeys::begin(target.result, target.key.index));
+                .then(|| LateKeys::begin(target.table.result, target.key.index));
             let done = target.apply_batch(changes);
             drop(late_keys);
             if done.is_ok() {
-                target.end();
+                target.table.end();
             }
             done
         };
@@ -183,21 +184,13 @@ fn apply(table: TableId, changes: &[u8], checks: Checks) -> Result<(), Report> {
     }
 }
 
-/// The executor state for writing the rows of one table.
+/// A replicated table that is being written.
 struct Target {
-    relation: pg_sys::Relation,
+    table: RowExecutor,
     key: Key,
     /// Without a key: the rows that are meant, and the digest that was sent last.
     by_content: Option<(Found, RowDigest)>,
     reader: ImageReader,
-    estate: *mut pg_sys::EState,
-    result: *mut pg_sys::ResultRelInfo,
-    epq: pg_sys::EPQState,
-    /// The key, or the row as sent.
-    sent: *mut pg_sys::TupleTableSlot,
-    /// The row as it is here.
-    found: *mut pg_sys::TupleTableSlot,
-    row: *mut pg_sys::TupleTableSlot,
 }
 
 impl Target {
@@ -209,60 +202,20 @@ impl Target {
         unsafe {
             let key = Key::of(relation);
             let reader = ImageReader::new((*relation).rd_att, &key.columns);
-            let estate = pg_sys::CreateExecutorState();
-            compat::begin_range_table(estate, relation, std::ptr::null_mut());
+            let table = RowExecutor::begin(relation);
+            let RowExecutor { estate, result, .. } = table;
             (*estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
-            let result =
-                PgBox::<pg_sys::ResultRelInfo>::alloc_node(pg_sys::NodeTag::T_ResultRelInfo)
-                    .into_pg();
-            pg_sys::InitResultRelInfo(result, relation, 1, std::ptr::null_mut(), 0);
             compat::skip_check_constraints(result);
             compat::keep_generated_values(result, estate);
             (*result).ri_TrigDesc = internal_triggers((*result).ri_TrigDesc, checks)?;
-            (*estate).es_opened_result_relations =
-                pg_sys::lappend((*estate).es_opened_result_relations, result.cast());
-            pg_sys::ExecOpenIndices(result, false);
-            pg_sys::AfterTriggerBeginQuery();
-            let epq = compat::init_eval_plan_qual(estate);
-            let descriptor = (*relation).rd_att;
-            let virtual_slot =
-                || pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
-            Ok(Target {
-                relation,
-                key,
-                by_content: None,
-                reader,
-                estate,
-                result,
-                epq,
-                sent: virtual_slot(),
-                found: pg_sys::table_slot_create(relation, std::ptr::null_mut()),
-                row: virtual_slot(),
-            })
-        }
-    }
-
-    /// SAFETY: the relation is still open, and `end` has not been called.
-    #[allow(unsafe_code)]
-    unsafe fn end(&mut self) {
-        // SAFETY: each object was created by `begin`, and is released once.
-        unsafe {
-            pg_sys::AfterTriggerEndQuery(self.estate);
-            pg_sys::EvalPlanQualEnd(&raw mut self.epq);
-            // Also the tables that foreign keys have written to.
-            pg_sys::ExecCloseResultRelations(self.estate);
-            for slot in [self.sent, self.found, self.row] {
-                pg_sys::ExecDropSingleTupleTableSlot(slot);
-            }
-            pg_sys::ExecResetTupleTable((*self.estate).es_tupleTable, false);
-            pg_sys::FreeExecutorState(self.estate);
+            Ok(Target { table, key, by_content: None, reader })
         }
     }
 
     /// Deletes every row. Rows of sharded tables that refer to them have gone
     /// before, if they were to go.
     ///
-    /// SAFETY: the relation is still open, and `end` has not been called.
+    /// SAFETY: the relation is still open.
     #[allow(unsafe_code)]
     unsafe fn delete_all(&mut self) {
         // SAFETY: slots of the relation; the snapshot is unregistered below or by
@@ -270,19 +223,18 @@ impl Target {
         unsafe {
             let snapshot = pg_sys::RegisterSnapshot(pg_sys::GetLatestSnapshot());
             let no_keys = std::ptr::null_mut();
-            let scan = pg_sys::table_beginscan(self.relation, snapshot, 0, no_keys);
+            let scan = pg_sys::table_beginscan(self.table.relation, snapshot, 0, no_keys);
             let forward = pg_sys::ScanDirection::ForwardScanDirection;
-            while pg_sys::table_scan_getnextslot(scan, forward, self.found) {
+            while pg_sys::table_scan_getnextslot(scan, forward, self.table.found) {
                 check_for_interrupts!();
-                let epq = &raw mut self.epq;
-                pg_sys::ExecSimpleRelationDelete(self.result, self.estate, epq, self.found);
+                self.table.delete();
             }
             pg_sys::table_endscan(scan);
             pg_sys::UnregisterSnapshot(snapshot);
         }
     }
 
-    /// SAFETY: the relation is still open, and `end` has not been called.
+    /// SAFETY: the relation is still open.
     #[allow(unsafe_code)]
     unsafe fn apply_batch(&mut self, mut changes: &[u8]) -> Result<(), Report> {
         // SAFETY: slots are of the relation; each is cleared before memory that
@@ -301,30 +253,24 @@ impl Target {
                 match &mut self.by_content {
                     _ if !change.has_key() => {}
                     Some((_, digest)) => *digest = self.reader.digest(&mut changes)?,
-                    None => self.reader.key(&mut changes, self.sent)?,
+                    None => self.reader.key(&mut changes, self.table.key)?,
                 }
                 let image = changes;
                 if change.has_row() {
-                    self.reader.row(&mut changes, self.row)?;
+                    self.reader.row(&mut changes, self.table.row)?;
                 }
                 // Foreign keys from a table to itself change rows that the statement has changed.
                 pg_sys::CommandCounterIncrement();
-                (*self.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
+                (*self.table.estate).es_output_cid = pg_sys::GetCurrentCommandId(true);
                 self.write(change)?;
                 if change.has_row()
                     && let Some((found, _)) = &mut self.by_content
                 {
                     let length = image.len() - changes.len();
-                    found.record(&image[..length], (*self.row).tts_tid);
+                    found.record(&image[..length], (*self.table.row).tts_tid);
                 }
-                for slot in [self.sent, self.found, self.row] {
-                    pg_sys::ExecClearTuple(slot);
-                }
+                self.table.forget_row();
                 self.reader.forget_rows();
-                let context = (*self.estate).es_per_tuple_exprcontext;
-                if !context.is_null() {
-                    pg_sys::MemoryContextReset((*context).ecxt_per_tuple_memory);
-                }
             }
         }
         Ok(())
@@ -336,28 +282,24 @@ impl Target {
         unsafe {
             match change {
                 Change::Truncate => {}
-                Change::Mark => {
-                    late_actions::mark((*self.relation).rd_id, (*self.estate).es_output_cid)
-                }
-                Change::Guard => {
-                    late_actions::guard((*self.relation).rd_id, (*self.estate).es_output_cid)
-                }
-                Change::Insert => self.insert(),
+                Change::Mark => late_actions::mark(
+                    (*self.table.relation).rd_id,
+                    (*self.table.estate).es_output_cid,
+                ),
+                Change::Guard => late_actions::guard(
+                    (*self.table.relation).rd_id,
+                    (*self.table.estate).es_output_cid,
+                ),
+                Change::Insert => self.table.insert(),
                 // The row may be one that the same statement has yet to send.
                 Change::Lock => _ = self.find(pg_sys::LockTupleMode::LockTupleExclusive),
                 // Identical rows have been deleted beforehand.
-                Change::Present if self.by_content.is_some() => self.insert(),
+                Change::Present if self.by_content.is_some() => self.table.insert(),
                 Change::Update | Change::Present => {
                     if self.find(pg_sys::LockTupleMode::LockTupleNoKeyExclusive) {
-                        pg_sys::ExecSimpleRelationUpdate(
-                            self.result,
-                            self.estate,
-                            &raw mut self.epq,
-                            self.found,
-                            self.row,
-                        );
+                        self.table.update();
                     } else if change == Change::Present {
-                        self.insert();
+                        self.table.insert();
                     } else {
                         return Err(self.row_is_missing());
                     }
@@ -366,43 +308,34 @@ impl Target {
                     if !self.find(pg_sys::LockTupleMode::LockTupleExclusive) {
                         return Err(self.row_is_missing());
                     }
-                    if change == Change::Moved { self.delete_as_moved() } else { self.delete() }
+                    if change == Change::Moved {
+                        self.delete_as_moved()
+                    } else {
+                        self.table.delete()
+                    }
                 }
                 Change::Absent | Change::Replaced => {
-                    let triggers = (*self.result).ri_TrigDesc;
+                    let triggers = (*self.table.result).ri_TrigDesc;
                     if change == Change::Replaced {
-                        (*self.result).ri_TrigDesc = std::ptr::null_mut();
+                        (*self.table.result).ri_TrigDesc = std::ptr::null_mut();
                     }
                     while self.find(pg_sys::LockTupleMode::LockTupleExclusive) {
                         // Without a key the row may come again, changed, and a waiting writer could not follow it.
                         let may_return = self.by_content.is_some();
-                        let triggers = (*self.result).ri_TrigDesc.as_ref();
+                        let triggers = (*self.table.result).ri_TrigDesc.as_ref();
                         match may_return && !triggers.is_some_and(|it| it.trig_delete_after_row) {
                             true => self.delete_as_moved(),
-                            false => self.delete(),
+                            false => self.table.delete(),
                         }
                         if !may_return {
                             break;
                         }
                     }
-                    (*self.result).ri_TrigDesc = triggers;
+                    (*self.table.result).ri_TrigDesc = triggers;
                 }
             }
         }
         Ok(())
-    }
-
-    #[allow(unsafe_code)]
-    unsafe fn insert(&mut self) {
-        // SAFETY: the slots and the executor state belong to the open relation.
-        unsafe { pg_sys::ExecSimpleRelationInsert(self.result, self.estate, self.row) }
-    }
-
-    #[allow(unsafe_code)]
-    unsafe fn delete(&mut self) {
-        let epq = &raw mut self.epq;
-        // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
-        unsafe { pg_sys::ExecSimpleRelationDelete(self.result, self.estate, epq, self.found) }
     }
 
     /// Deletes the row as if it had moved to another partition. A writer that waits for it gets PostgreSQL's error
@@ -413,9 +346,9 @@ impl Target {
         let result = unsafe {
             let mut failure = std::mem::zeroed();
             pg_sys::table_tuple_delete(
-                self.relation,
-                &raw mut (*self.found).tts_tid,
-                (*self.estate).es_output_cid,
+                self.table.relation,
+                &raw mut (*self.table.found).tts_tid,
+                (*self.table.estate).es_output_cid,
                 std::ptr::null_mut(),
                 std::ptr::null_mut(),
                 true,
@@ -426,7 +359,7 @@ impl Target {
         if result != pg_sys::TM_Result::TM_Ok {
             // The ordinary deletion reports the reason.
             // SAFETY: the executor state belongs to the open relation, and `found` holds one of its rows.
-            unsafe { self.delete() };
+            unsafe { self.table.delete() };
         }
     }
 
@@ -439,20 +372,18 @@ impl Target {
         unsafe {
             if let Some((found, digest)) = &mut self.by_content {
                 let Some(place) = found.take(digest) else { return false };
-                pg_sys::ExecStoreAllNullTuple(self.found);
-                (*self.found).tts_tid = place;
+                pg_sys::ExecStoreAllNullTuple(self.table.found);
+                (*self.table.found).tts_tid = place;
                 return true;
             }
-            let Some(index) = self.key.index else { return false };
-            let (sent, found) = (self.sent, self.found);
-            pg_sys::RelationFindReplTupleByIndex(self.relation, index, mode, sent, found)
+            self.key.index.is_some_and(|index| self.table.find(index, mode))
         }
     }
 
     #[allow(unsafe_code)]
     fn row_is_missing(&self) -> Report {
         // SAFETY: the relation is open.
-        let table = printed_name(unsafe { (*self.relation).rd_id });
+        let table = printed_name(unsafe { (*self.table.relation).rd_id });
         let node = identity::my_identity().map(|identity| identity.node_id.to_string());
         let node = node.unwrap_or_default();
         Report::new(
