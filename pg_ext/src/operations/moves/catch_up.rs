@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use cluster::rebalance::{CaughtUp, Change, CopiedSnapshot, Lsn, Malformed, Relocation, decode};
 use cluster::sharding::MOVING_SCHEMA;
-use fdw::session;
+use fdw::session::{self, CopyOut};
 use pg::Report;
 use pg::rows::parse_first;
 use pgrx::prelude::*;
@@ -40,10 +40,6 @@ pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Repo
     let released = if is_last { Lsn::default() } else { applied }.to_string();
     let until = ask("SELECT shardman.move_forward($1, $2)", &[Some(&slot), Some(&released)])?;
     let until = read_position(&until)?;
-    let rows = ask(
-        "SELECT data, lsn FROM shardman.move_changes($1, $2::pg_catalog.int4)",
-        &[Some(&slot), Some(&CHANGES_PER_ROUND.to_string())],
-    )?;
     // Checks and generated columns are evaluated as the tables' owners.
     let owner = |leaf: &Leaf| Ok((leaf.name.clone(), owner_of(leaf.parent)?));
     let owners = leaves.iter().map(owner).collect::<Result<_, Report>>()?;
@@ -53,7 +49,14 @@ pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Repo
     // The slot discards what is recorded as applied, so that record must survive a crash.
     Spi::run("SET LOCAL synchronous_commit = on")?;
     let mut round = Round { snapshot, applied, ends: applied, changes: 0, owners };
-    round.run(&rows)?;
+    // No other request may go to the source until the stream ends: its answer would have the whole stream buffered.
+    let changes = {
+        let _acting = ActingAs::owner_of_the_catalogs();
+        source.copy_out(&format!(
+            "COPY (SELECT data FROM shardman.move_changes('{slot}', {CHANGES_PER_ROUND})) TO STDOUT"
+        ))?
+    };
+    round.run(changes)?;
     check_deferred_keys()?;
     // If the limit was not reached, everything before `until` has been read.
     let is_all = round.changes < CHANGES_PER_ROUND;
@@ -109,28 +112,30 @@ struct Round {
 }
 
 impl Round {
-    fn run(&mut self, rows: &[Vec<Option<String>>]) -> Result<(), Report> {
+    /// Applies the changes as they arrive, so that memory does not grow with the size of a transaction.
+    fn run(&mut self, mut changes: CopyOut) -> Result<(), Report> {
         // PostgreSQL defers no check within a restricted operation.
         let mut copies = ChangeApplier::new(MOVING_SCHEMA, ActingAs::user);
         let mut is_wanted = false;
-        let ends = commit_ends(rows)?;
-        let mut transaction = 0;
-        for row in rows {
-            check_for_interrupts!();
-            self.changes += 1;
-            let change = read(row)?;
-            match change {
-                Change::Begin { xid, .. } => {
-                    let end = ends.get(transaction).copied().unwrap_or_default();
-                    is_wanted = end > self.applied && !self.snapshot.has(xid);
-                    transaction += 1;
+        let mut lines = Vec::new();
+        // PostgreSQL sends each row of a COPY as one message, so only whole lines arrive.
+        while changes.append_to(&mut lines)? {
+            for line in std::str::from_utf8(&lines).map_err(|_| damaged("change"))?.lines() {
+                check_for_interrupts!();
+                self.changes += 1;
+                match read(line)? {
+                    // `applied` is the end of a WAL record, so a commit record is wholly before or after it.
+                    Change::Begin { xid, at } => {
+                        is_wanted = at >= self.applied && !self.snapshot.has(xid)
+                    }
+                    Change::Commit { end } => self.ends = self.ends.max(end),
+                    // A relation is described only once, possibly in a transaction that is skipped.
+                    Change::Relation(relation) => copies.describe(relation),
+                    change if is_wanted => self.apply(&mut copies, &change)?,
+                    _ => {}
                 }
-                Change::Commit { end } => self.ends = self.ends.max(end),
-                // A relation is described only once, possibly in a transaction that is skipped.
-                Change::Relation(relation) => copies.describe(relation),
-                change if is_wanted => self.apply(&mut copies, &change)?,
-                _ => {}
             }
+            lines.clear();
         }
         copies.close();
         Ok(())
@@ -154,23 +159,9 @@ impl Round {
     }
 }
 
-/// Where each transaction ends, in order.
-fn commit_ends(rows: &[Vec<Option<String>>]) -> Result<Vec<Lsn>, Report> {
-    let mut ends = Vec::new();
-    for row in rows {
-        // Only the first byte decides; commits are short.
-        let is_commit =
-            row.first().and_then(Option::as_deref).is_some_and(|d| d.starts_with("\\x43"));
-        if is_commit && let Change::Commit { end } = read(row)? {
-            ends.push(end);
-        }
-    }
-    Ok(ends)
-}
-
-fn read(row: &[Option<String>]) -> Result<Change, Report> {
-    let text = row.first().and_then(Option::as_deref).unwrap_or_default();
-    let digits = text.strip_prefix("\\x").ok_or_else(|| damaged("change"))?.as_bytes();
+/// Decodes a line of COPY that holds one message as a `bytea`.
+fn read(line: &str) -> Result<Change, Report> {
+    let digits = line.strip_prefix(r"\\x").ok_or_else(|| damaged("change"))?.as_bytes();
     let digit = |byte: u8| (byte as char).to_digit(16).map(|d| d as u8);
     let bytes = digits.chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?));
     let bytes = bytes.collect::<Option<Vec<u8>>>().ok_or_else(|| damaged("change"))?;
