@@ -7,7 +7,7 @@ use std::time::Instant;
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::{
-    CaughtUp, Lsn, MoveCommand, MoveWork, Observed, ObservedDestination, Relocation,
+    CatchUpGoal, CaughtUp, Lsn, MoveCommand, MoveWork, Observed, ObservedDestination, Relocation,
     SourceDescription, Step, next_step,
 };
 use pg::json::{read_answer, to_json};
@@ -31,12 +31,12 @@ use crate::timeouts::{
     BLOCKED_CUTOVER_RETRY_INTERVAL, CUTOVER_RETRY_INTERVAL, MOVE_CATCH_UP_INTERVAL,
     MOVE_FINAL_CATCH_UP_TIMEOUT,
 };
+use crate::transfer::ChangeSource;
 
 /// The cutover is tried when no more WAL than this is unread.
-const FEW_BYTES: u64 = 256 * 1024;
-/// Just before the cutover, up to [`LAST_ROUNDS`] rounds run until one has no more changes than this.
-const FEW_CHANGES: u64 = 50;
-const LAST_ROUNDS: u32 = 10;
+const SMALL_LAG: CatchUpGoal = CatchUpGoal::Lag(256 * 1024);
+/// The goal just before writers are blocked. The cutover is tried even if it is missed.
+const FEW_CHANGES: CatchUpGoal = CatchUpGoal::FewChanges { changes: 50, rounds: 10 };
 
 /// The lock timeout of the first cutover attempt. It doubles with each attempt, up to `shardman.move_lock_timeout`.
 /// Statements that write to remote partitions access the parent on that node, so two of them, begun on the source and
@@ -227,9 +227,9 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    fn catch_up(&mut self) -> Result<CaughtUp, Report> {
-        let work = MoveWork::CatchUp { relocation: self.relocation, is_last: false };
-        answer(&mut self.destination, &work)
+    fn changes(&mut self) -> SlotChanges<'_> {
+        let relocation = self.relocation;
+        SlotChanges { destination: &mut self.destination, relocation, is_last: false }
     }
 
     /// Returns without a cutover if a promotion has taken the partition from the source.
@@ -238,15 +238,7 @@ impl<'a> Driver<'a> {
         let mut last_logged = None;
         let mut timeout_ms = FIRST_LOCK_TIMEOUT_MS;
         loop {
-            loop {
-                let round = self.catch_up()?;
-                if round.behind <= FEW_BYTES {
-                    break;
-                }
-                if round.changes == 0 {
-                    wait::pause(MOVE_CATCH_UP_INTERVAL);
-                }
-            }
+            self.changes().catch_up(SMALL_LAG)?;
             if in_transaction(|| has_left_source(&self.relocation))? {
                 return (self.report_progress)("");
             }
@@ -286,11 +278,7 @@ impl<'a> Driver<'a> {
         let name: String = answer(&mut self.destination, &MoveWork::NameStream(self.relocation))?;
         self.at_source(&MoveWork::OpenStream { name: name.clone() })?;
         self.at_source(&MoveWork::KeepChanges { name: name.clone() })?;
-        for _ in 0..LAST_ROUNDS {
-            if self.catch_up()?.changes <= FEW_CHANGES {
-                break;
-            }
-        }
+        self.changes().catch_up(FEW_CHANGES)?;
         // The destination may wait for a schema change that waits for the source. No detector knows
         // that the two sessions belong together.
         self.destination
@@ -312,13 +300,7 @@ impl<'a> Driver<'a> {
     fn hand_over(&mut self, timeout_ms: u32, name: String) -> Result<(), Report> {
         let relocation = self.relocation;
         let since: Lsn = answer(&mut self.source, &MoveWork::Hold { relocation, timeout_ms })?;
-        let deadline = Instant::now() + MOVE_FINAL_CATCH_UP_TIMEOUT;
-        let last = MoveWork::CatchUp { relocation, is_last: true };
-        while !answer::<CaughtUp>(&mut self.destination, &last)?.is_all {
-            if Instant::now() > deadline {
-                return Err(too_late());
-            }
-        }
+        self.changes().drain()?;
         self.at_destination(&MoveWork::Adopt { relocation, since })?;
         self.at_source(&MoveWork::AddToStream { relocation, name })?;
         self.source.rows("COMMIT").map(drop)
@@ -328,10 +310,6 @@ impl<'a> Driver<'a> {
     /// the end of this transaction, so as much as possible is done before it.
     fn cut_over(&mut self, timeout_ms: u32) -> Result<(), Report> {
         let relocation = self.relocation;
-        let destination = &mut self.destination;
-        let mut catch_up = |is_last| -> Result<CaughtUp, Report> {
-            answer(destination, &MoveWork::CatchUp { relocation, is_last })
-        };
         let timer = in_transaction(|| {
             lock_ddl()?;
             // A promotion may have held the DDL lock until now.
@@ -345,20 +323,11 @@ impl<'a> Driver<'a> {
                 peers::send_several_while(&others, &[&for_others], || cutover::apply(&command))
             };
             everywhere(MoveCommand::GetReady(relocation))?;
-            for _ in 0..LAST_ROUNDS {
-                if catch_up(false)?.changes <= FEW_CHANGES {
-                    break;
-                }
-            }
+            self.changes().catch_up(FEW_CHANGES)?;
             let mut timer = CutoverTimer::begin();
             lock_partition(relocation, timeout_ms)?;
             timer.end_phase("locks");
-            let deadline = Instant::now() + MOVE_FINAL_CATCH_UP_TIMEOUT;
-            while !catch_up(true)?.is_all {
-                if Instant::now() > deadline {
-                    return Err(too_late());
-                }
-            }
+            self.changes().drain()?;
             timer.end_phase("last changes");
             everywhere(MoveCommand::Switch(relocation))?;
             timer.end_phase("tables");
@@ -370,6 +339,37 @@ impl<'a> Driver<'a> {
             "shardman: partition {partition} of group {group} has moved to node {destination}; {}",
             timer.end("commit")
         );
+        Ok(())
+    }
+}
+
+/// The changes in the source's slot, which the destination fetches and applies.
+struct SlotChanges<'a> {
+    destination: &'a mut AutonomousConnection,
+    relocation: Relocation,
+    /// Whether writers are blocked.
+    is_last: bool,
+}
+
+impl SlotChanges<'_> {
+    /// Applies all remaining changes. Writers must be blocked.
+    fn drain(mut self) -> Result<(), Report> {
+        self.is_last = true;
+        let goal = CatchUpGoal::Drained(MOVE_FINAL_CATCH_UP_TIMEOUT);
+        self.catch_up(goal)?.then_some(()).ok_or_else(too_late)
+    }
+}
+
+impl ChangeSource for SlotChanges<'_> {
+    fn apply_round(&mut self) -> Result<CaughtUp, Report> {
+        let work = MoveWork::CatchUp { relocation: self.relocation, is_last: self.is_last };
+        answer(self.destination, &work)
+    }
+
+    fn between_rounds(&mut self, last: &CaughtUp) -> Result<(), Report> {
+        if last.changes == 0 {
+            wait::pause(MOVE_CATCH_UP_INTERVAL);
+        }
         Ok(())
     }
 }
