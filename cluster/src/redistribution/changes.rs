@@ -76,7 +76,7 @@ impl<'a> Changes<'a> {
         format!("CREATE TABLE {} ({columns}) WITH ({options})", self.qualified_name())
     }
 
-    /// The query that reads the changes in batches. Each row has a batch's size and an array for each column, as text.
+    /// The query that reads the changes in batches. Each is a `text[]` of an array for each column, and its size.
     pub fn read(&self) -> String {
         let names = self.names("");
         let arrays = self.identity.iter().map(|column| {
@@ -84,7 +84,7 @@ impl<'a> Changes<'a> {
             format!("pg_catalog.concat(pg_catalog.array_agg({}))", quote_identifier(&column.name))
         });
         format!(
-            "SELECT pg_catalog.count(*), ARRAY[{}] FROM (
+            "SELECT ARRAY[{}, pg_catalog.concat(pg_catalog.count(*))] FROM (
                  SELECT {names}, (pg_catalog.row_number() OVER () OPERATOR(pg_catalog.-) 1) OPERATOR(pg_catalog./) {TOGETHER} AS \" part\"
                  FROM (SELECT DISTINCT {names} FROM {}) AS d) AS n
              GROUP BY \" part\"",

@@ -12,6 +12,7 @@ use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
 use cluster::{NodeId, TableId};
 use pg::guc::with_settings;
+use pg::rows::Required;
 use pg::{Report, rows, syscache, transaction};
 use pgrx::prelude::*;
 
@@ -31,6 +32,7 @@ use crate::jobs;
 use crate::node::identity::my_identity;
 use crate::schema_change::{self, lock_ddl};
 use crate::tables::unique;
+use crate::transfer::Spool;
 use crate::txn::snapshot;
 
 /// A job's tables.
@@ -341,12 +343,21 @@ impl<'a> Online<'a> {
 }
 
 /// Copies the changed rows of the present table to the new one, and returns their number.
+#[allow(unsafe_code)]
 fn copy_changed(changes: &Changes<'_>) -> Result<usize, Report> {
-    let parts = rows::select::<(i64, Vec<String>)>(&changes.read(), &[])?;
+    // SAFETY: the query's only column is an ARRAY of text, which it computes.
+    let mut batches = unsafe { Spool::<Vec<String>>::of_query(&changes.read()) }?;
+    let mut count = 0;
     // All deletions come first: another row may have taken the unique values of a deleted one.
-    parts.iter().try_for_each(|(_, rows)| run(&changes.delete(rows)))?;
-    parts.iter().try_for_each(|(_, rows)| run(&changes.copy(rows)))?;
-    Ok(parts.iter().map(|(count, _)| *count as usize).sum())
+    while let Some(batch) = batches.read() {
+        count += rows::parse::<usize>(batch.last().required("the size of a batch")?)?;
+        run(&changes.delete(&batch))?;
+    }
+    while let Some(batch) = batches.read() {
+        run(&changes.copy(&batch))?;
+    }
+    batches.end();
+    Ok(count)
 }
 
 /// Runs `work` in a transaction whose snapshot shows all nodes at one instant.
