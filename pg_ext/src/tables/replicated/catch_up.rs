@@ -71,7 +71,7 @@ fn copies_and_active_nodes() -> Result<(Vec<Copy>, Vec<Member>), Report> {
     Ok((copies.map(|table| Copy { table, owner: owner_name(table.rel) }).collect(), active))
 }
 
-/// Makes a copy of this node equal to the one that the session sees. Returns whether they differed.
+/// Makes a copy of this node equal to the one that the session's open transaction sees. Returns whether they differed.
 pub fn bring_up_to_date(
     session: &mut AutonomousConnection,
     table: ReplicatedTable,
@@ -100,11 +100,12 @@ pub fn bring_up_to_date(
         return Ok(!gone.is_empty());
     }
     // Images are hexadecimal digits: nothing to quote.
-    let sql = format!("SELECT shardman.row_images({id}, '{{{}}}')", due.join(","));
-    for batch in session.column(&sql)? {
-        let bytes: Vec<u8> = bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch))?;
-        apply_own(id, &bytes)?;
+    let images = format!("SELECT shardman.row_images({id}, '{{{}}}')", due.join(","));
+    session.rows(&format!("DECLARE row_images NO SCROLL CURSOR FOR {images}"))?;
+    while let Some(batch) = session.column("FETCH row_images")?.pop() {
+        apply_own(id, &bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch))?)?;
     }
+    session.rows("CLOSE row_images")?;
     Ok(true)
 }
 

@@ -19,6 +19,7 @@ use super::ship::Outgoing;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ReplicatedTable, registry};
 use crate::node::identity;
+use crate::transfer::Spool;
 use crate::txn::statement_snapshot::{LatestHere, is_latest_wanted};
 
 /// A row's key as text and a hash of the row. Without a primary key: the row as text and the number of identical rows.
@@ -43,38 +44,67 @@ fn row_hashes(
 #[pg_extern(sql = false)]
 fn row_images(table_id: i64, images: Vec<String>) -> SetOfIterator<'static, Vec<u8>> {
     let wanted: HashSet<String> = images.into_iter().collect();
-    let batches = registry().and_then(|registry| {
-        let table = registry.replicated(TableId(table_id as u64));
-        table.map_or(Ok(Vec::new()), |table| images_here(table.rel, &wanted))
-    });
-    SetOfIterator::new(batches.or_raise())
+    let mut batches = Some(images_here(TableId(table_id as u64), &wanted).or_raise());
+    SetOfIterator::new(std::iter::from_fn(move || {
+        let batch = batches.as_mut()?.read();
+        if batch.is_none() {
+            batches.take()?.end();
+        }
+        batch
+    }))
 }
 
 /// The rows with the wanted keys, as changes in batches.
 #[allow(unsafe_code)]
-fn images_here(rel: pg_sys::Oid, wanted: &HashSet<String>) -> Result<Vec<Vec<u8>>, Report> {
-    check_owner(rel)?;
-    let mut batches = Vec::new();
-    // SAFETY: the lock is kept; the slot holds a row of the table.
+fn images_here(table: TableId, wanted: &HashSet<String>) -> Result<Spool<Vec<u8>>, Report> {
+    let mut batches = Spool::begin();
+    let Some(table) = registry()?.replicated(table) else { return Ok(batches) };
+    check_owner(table.rel)?;
+    locks::lock_relation(table.rel, pg_sys::AccessShareLock);
+    let is_wanted = |key: &[u8], _| wanted.contains(&hexadecimal(key));
+    // SAFETY: the table is locked.
+    unsafe { copy_rows(table.rel, None, Change::Present, is_wanted, |it| batches.push(it)) }?;
+    Ok(batches)
+}
+
+/// Passes rows of a table to `send`, each as a `change`, in batches of about [`BATCH_BYTES`]; the last may be empty.
+/// `is_wanted` gets the image of each row's key, and the row. Without a `snapshot` it reads as [`each_row`] does.
+///
+/// SAFETY: `rel` is a table, and the snapshot is registered.
+#[allow(unsafe_code)]
+pub unsafe fn copy_rows(
+    rel: pg_sys::Oid,
+    snapshot: Option<pg_sys::Snapshot>,
+    change: Change,
+    mut is_wanted: impl FnMut(&[u8], *mut pg_sys::TupleTableSlot) -> bool,
+    mut send: impl FnMut(&mut Vec<u8>) -> Result<(), Report>,
+) -> Result<(), Report> {
+    // SAFETY: the snapshot is registered, and the slot holds a row of the writer's table.
     unsafe {
-        pg_sys::LockRelationOid(rel, pg_sys::AccessShareLock as i32);
-        let rest = each_row(rel, &mut |writer, slot| {
+        let mut visit = |writer: &mut ImageWriter, slot| {
             let start = writer.bytes.len();
-            writer.bytes.push(Change::Present.code());
+            writer.bytes.push(change.code());
             writer.key(slot)?;
-            if !wanted.contains(&hexadecimal(&writer.bytes[start + 1..])) {
+            if !is_wanted(&writer.bytes[start + 1..], slot) {
                 writer.bytes.truncate(start);
                 return Ok(());
             }
+            if !change.has_key() {
+                writer.bytes.truncate(start + 1);
+            }
             writer.row(slot)?;
             if writer.bytes.len() >= BATCH_BYTES {
-                batches.push(std::mem::take(&mut writer.bytes));
+                send(&mut writer.bytes)?;
+                writer.bytes.clear();
             }
             Ok(())
-        })?;
-        batches.push(rest);
+        };
+        let mut rest = match snapshot {
+            Some(snapshot) => each_row_of(rel, snapshot, &mut visit)?,
+            None => each_row(rel, &mut visit)?,
+        };
+        send(&mut rest)
     }
-    Ok(batches)
 }
 
 /// The tables that store the rows of a replicated table that the user names.
@@ -96,18 +126,7 @@ pub fn send_again(rel: pg_sys::Oid) -> Result<(), Report> {
         outgoing.send(&mut vec![Change::Truncate.code()])?;
     }
     // SAFETY: the statement that changed the table has it locked.
-    let mut rest = unsafe {
-        each_row(rel, &mut |writer, slot| {
-            writer.bytes.push(Change::Present.code());
-            writer.key(slot)?;
-            writer.row(slot)?;
-            if writer.bytes.len() >= BATCH_BYTES {
-                outgoing.send(&mut writer.bytes)?;
-            }
-            Ok(())
-        })
-    }?;
-    outgoing.send(&mut rest)?;
+    unsafe { copy_rows(rel, None, Change::Present, |_, _| true, |it| outgoing.send(it)) }?;
     outgoing.wait()
 }
 
@@ -202,7 +221,7 @@ pub unsafe fn each_row(
 ///
 /// SAFETY: `rel` is a table, the snapshot is registered.
 #[allow(unsafe_code)]
-pub unsafe fn each_row_of(
+unsafe fn each_row_of(
     rel: pg_sys::Oid,
     snapshot: pg_sys::Snapshot,
     visit: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,

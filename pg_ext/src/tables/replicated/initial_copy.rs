@@ -7,22 +7,22 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use cluster::rebalance::{CatchUpGoal, CaughtUp};
 use cluster::replication::Change;
 use pg::Report;
 use pgrx::prelude::*;
 
-use super::compare::{BATCH_BYTES, each_row_of, hexadecimal};
+use super::compare::{copy_rows, hexadecimal};
 use super::key::Key;
 use super::lock::lock_table;
 use crate::catalog::{ActingAs, ReplicatedTable, queries, registry};
 use crate::node::identity::my_identity;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
+use crate::transfer::{ChangeSource, Spool};
 
-/// The maximum number of rounds before writers are blocked. Each should be shorter than the last.
-const MAX_ROUNDS: usize = 5;
-/// Writers are blocked once a round has no more changes than this.
-const FEW_CHANGES: usize = 500;
+/// Writers are blocked once this goal is reached or missed.
+const FEW_CHANGES: CatchUpGoal = CatchUpGoal::FewChanges { changes: 500, rounds: 5 };
 
 /// Blocks writers of all replicated tables until the transaction ends, and waits for the current ones.
 pub fn block_writers() -> Result<(), Report> {
@@ -65,24 +65,13 @@ impl InitialCopy {
         copy.begin(session)?;
         // Remove what an interrupted attempt has left.
         copy.send(session, &[Change::Truncate.code()])?;
-        let keys = &mut copy.keys;
-        let mut batch = Vec::new();
-        // SAFETY: the snapshot is registered, the slot holds a row of the table.
-        unsafe {
-            each_row_of(table.rel, self.snapshot, &mut |writer, slot| {
-                writer.key(slot)?;
-                *keys.entry(std::mem::take(&mut writer.bytes)).or_default() += 1;
-                batch.push(Change::Insert.code());
-                writer.row(slot)?;
-                batch.append(&mut writer.bytes);
-                if batch.len() >= BATCH_BYTES {
-                    send(session, table, &batch)?;
-                    batch.clear();
-                }
-                Ok(())
-            })?;
-        }
-        copy.send(session, &batch)?;
+        let count_key = |key: &[u8], _| {
+            *copy.keys.entry(key.to_vec()).or_default() += 1;
+            true
+        };
+        let send = |batch: &mut Vec<u8>| send(session, table, batch);
+        // SAFETY: the snapshot is registered.
+        unsafe { copy_rows(table.rel, Some(self.snapshot), Change::Insert, count_key, send) }?;
         session.rows("COMMIT")?;
         // The joining node takes later changes of a table with a log from that log.
         if table.log.is_none() {
@@ -107,11 +96,7 @@ impl InitialCopy {
     /// transaction ends, and does the rest. Returns when they began to wait.
     #[allow(unsafe_code)]
     pub fn finish(mut self, session: &mut AutonomousConnection) -> Result<Instant, Report> {
-        for _ in 0..MAX_ROUNDS {
-            if self.send_changes(session)? <= FEW_CHANGES {
-                break;
-            }
-        }
+        NewRowVersions(&mut self, session).catch_up(FEW_CHANGES)?;
         let begun = Instant::now();
         block_writers()?;
         for copy in &self.copies {
@@ -138,6 +123,15 @@ impl InitialCopy {
     }
 }
 
+/// The changes that a comparison of two snapshots finds, and the session to which they are sent.
+struct NewRowVersions<'a>(&'a mut InitialCopy, &'a mut AutonomousConnection);
+
+impl ChangeSource for NewRowVersions<'_> {
+    fn apply_round(&mut self) -> Result<CaughtUp, Report> {
+        Ok(CaughtUp { changes: self.0.send_changes(self.1)? as u64, ..CaughtUp::default() })
+    }
+}
+
 impl Copy {
     /// Sends the changes between two snapshots in one transaction. Deletions come first, so that no unique index is
     /// violated.
@@ -148,32 +142,28 @@ impl Copy {
         before: pg_sys::Snapshot,
         now: pg_sys::Snapshot,
     ) -> Result<usize, Report> {
-        let (mut gone, mut come) = (Vec::new(), Vec::new());
+        let (mut gone, mut come) = (Vec::new(), Spool::begin());
         let has_key = Key::of_table(self.table.rel).index.is_some();
         let mut keys = HashMap::with_capacity(self.keys.len());
         let (mut changes, old_keys) = (0, &mut self.keys);
-        // SAFETY: registered snapshots; the slot holds a row of the table.
+        let is_new = |key: &[u8], slot| {
+            *keys.entry(key.to_vec()).or_default() += 1;
+            let left = old_keys.get_mut(key).filter(|left| **left > 0);
+            let is_old = left.map(|left| *left -= 1).is_some();
+            // SAFETY: `before` is registered, and the slot holds a row of the table.
+            let is_changed = has_key && unsafe { pg_sys::XidInMVCCSnapshot(xmin_of(slot), before) };
+            let is_new = is_changed || !is_old;
+            if is_new && has_key {
+                gone.push(Change::Absent.code());
+                gone.extend_from_slice(key);
+            }
+            changes += usize::from(is_new);
+            is_new
+        };
+        // SAFETY: `now` is registered.
         unsafe {
-            each_row_of(self.table.rel, now, &mut |writer, slot| {
-                writer.key(slot)?;
-                let key = std::mem::take(&mut writer.bytes);
-                let left = old_keys.get_mut(&key).filter(|left| **left > 0);
-                let is_old = left.map(|left| *left -= 1).is_some();
-                let is_changed = has_key && pg_sys::XidInMVCCSnapshot(xmin_of(slot), before);
-                if is_changed || !is_old {
-                    changes += 1;
-                    if has_key {
-                        gone.push(Change::Absent.code());
-                        gone.extend_from_slice(&key);
-                    }
-                    come.push(Change::Insert.code());
-                    writer.row(slot)?;
-                    come.append(&mut writer.bytes);
-                }
-                *keys.entry(key).or_default() += 1;
-                Ok(())
-            })?;
-        }
+            copy_rows(self.table.rel, Some(now), Change::Insert, is_new, |it| come.push(it))
+        }?;
         for (key, left) in self.keys.drain() {
             for _ in 0..left {
                 changes += 1;
@@ -185,9 +175,12 @@ impl Copy {
         if changes > 0 {
             self.begin(session)?;
             self.send(session, &gone)?;
-            self.send(session, &come)?;
+            while let Some(batch) = come.read() {
+                self.send(session, &batch)?;
+            }
             session.rows("COMMIT")?;
         }
+        come.end();
         Ok(changes)
     }
 
