@@ -128,12 +128,13 @@ fn a_silent_node_does_not_keep_the_others_waiting() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let first = cluster.session(1)?;
     first.run(TABLE)?;
-    // Recovery has its sessions by now.
+    // Recovery's session shows the last of its two queries until the next pass.
+    let third = cluster.superuser(3)?;
     eventually("recovery has looked at node 3", BOUND, || {
         let sessions =
-            "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%pg_prepared_xacts%'
+            "SELECT count(*) FROM pg_stat_activity WHERE query ~ 'pg_prepared_xacts|has_unconfirmed_commits'
                         AND usename = 'shardman_node'";
-        Ok((cluster.superuser(3)?.integer(sessions)? > 0).then_some(()))
+        Ok((third.integer(sessions)? > 0).then_some(()))
     })?;
     cluster.on_node("pause", 3)?;
     let (xid, life) = (first.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
