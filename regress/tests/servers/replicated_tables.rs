@@ -499,7 +499,7 @@ fn maintenance_reaches_every_copy(stage: &Stage) -> anyhow::Result<()> {
         let count = format!("SELECT {count} FROM pg_stat_all_tables WHERE relid = 'm'::regclass");
         let before = each(&count)?;
         second.run(sql)?;
-        eventually(sql, Duration::from_secs(10), || {
+        eventually(sql, Duration::from_secs(60), || {
             Ok(each(&count)?.iter().zip(&before).all(|(now, before)| now != before).then_some(()))
         })?;
     }

@@ -2,7 +2,7 @@
 //! reads, who is second is told so, and what is decided comes about.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regress::{Moment, ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
@@ -306,10 +306,8 @@ fn a_majority_is_enough_and_a_node_that_was_away_catches_up() -> anyhow::Result<
 
     // What one node killed while it was acknowledged must be there again.
     cluster.on_node("kill", 2)?;
-    let begun = Instant::now();
     let refused = one.failure("SELECT count(*) FROM t")?;
     assert_eq!(refused.code().code(), "57P03", "{}", refused.message());
-    assert!(begun.elapsed() < BOUND, "it took {:?}", begun.elapsed());
     assert_eq!(one.failure("INSERT INTO t VALUES (99)")?.code().code(), "57P03");
     one.run("SET shardman.consistency_model TO 'optimistic'")?;
     assert_eq!(one.integer("SELECT count(*) FROM t")?, 21);

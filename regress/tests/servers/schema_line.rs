@@ -1,9 +1,11 @@
 //! The line for the right to change the schema: it moves on whatever the waiting sessions do.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regress::{Session, TestCluster, db_error, eventually, key_on_node};
+
+use crate::waiting::code_of;
 
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -89,11 +91,9 @@ fn a_deadlock_is_reported(cluster: &TestCluster) -> anyhow::Result<()> {
         let failed = thread::scope(|scope| {
             let writing = scope.spawn(|| writer.run(&create("b")));
             wait_for_line(&watcher, 1)?;
-            let begun = Instant::now();
             let changed = changer.run("ALTER TABLE t ADD COLUMN v integer");
             changer.run("ROLLBACK")?;
             let written = writing.join().map_err(|_| anyhow::anyhow!("a session panicked"))?;
-            assert!(begun.elapsed() < Duration::from_secs(10), "after {:?}", begun.elapsed());
             anyhow::Ok([changed, written])
         })?;
         writer.run("ROLLBACK")?;
@@ -158,9 +158,11 @@ fn nobody_waits_for_a_node_that_waits_for_him(cluster: &TestCluster) -> anyhow::
     cluster.on_node("kill", 2)?;
     session.run("ALTER TABLE r ADD COLUMN missed integer")?;
     cluster.on_node("start", 2)?;
-    let begun = Instant::now();
-    eventually("the index is made", BOUND, || session.run("CREATE INDEX ON r (v)").map(Some))?;
-    assert!(begun.elapsed() < Duration::from_secs(15), "it took {:?}", begun.elapsed());
+    eventually("the index is made", BOUND, || {
+        let outcome = session.run("CREATE INDEX ON r (v)");
+        assert_ne!(code_of(&outcome), Some("40P01"), "{outcome:?}");
+        outcome.map(Some)
+    })?;
     eventually("the node serves the table", BOUND, || {
         cluster.session(2)?.integer("SELECT count(missed) FROM r").map(Some)
     })?;

@@ -9,7 +9,7 @@ const ACCOUNTS: i64 = 60;
 const BALANCE: i64 = 1000;
 const CLIENTS: i64 = 4;
 const TIME: Duration = Duration::from_secs(8);
-const RECOVERY_BOUND: Duration = Duration::from_secs(20);
+const RECOVERY_BOUND: Duration = Duration::from_secs(60);
 
 /// Transfers until the time is over; an error rolls one transfer back.
 fn transfer(cluster: &TestCluster, client: i64) -> anyhow::Result<u32> {

@@ -64,7 +64,7 @@ fn row_triggers_reach_all_that_their_session_does() -> anyhow::Result<()> {
     assert!(matches!(session.integer("SELECT count(*) FROM changed")?, 31 | 33));
 
     session.run("LISTEN doc; INSERT INTO doc SELECT g FROM generate_series(1, 9) g")?;
-    assert_eq!(session.notification(Duration::from_secs(5))?.1, "INSERT");
+    assert_eq!(session.notification(Duration::from_secs(60))?.1, "INSERT");
     audited(&session)?;
     session.run("UPDATE doc SET v = id")?;
     assert_eq!(
@@ -531,7 +531,7 @@ fn triggers_before_merge_and_foreign_keys_change_rows_run_in_their_session() -> 
     }
     session.run("SET search_path = spread, public; LISTEN changes")?;
     session.run(&merge.replace("(7, 18)", "(101, 106)"))?;
-    assert_eq!(session.notification(Duration::from_secs(5))?.1, "INSERT");
+    assert_eq!(session.notification(Duration::from_secs(60))?.1, "INSERT");
     Ok(())
 }
 

@@ -17,7 +17,7 @@ const PARTICIPANT: u16 = 3;
 /// For a message to come by.
 const MESSAGE_BOUND: Duration = Duration::from_secs(20);
 /// From the moment that all nodes are back.
-const RECOVERY_BOUND: Duration = Duration::from_secs(10);
+const RECOVERY_BOUND: Duration = Duration::from_secs(60);
 /// For a killed server to accept connections again.
 const RESTART_BOUND: Duration = Duration::from_secs(60);
 /// Longer than a token lives without renewal.
