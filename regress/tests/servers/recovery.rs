@@ -71,11 +71,15 @@ fn a_participant_whose_coordinator_decided_is_committed() -> anyhow::Result<()> 
     first.run(TABLE)?;
     // What a coordinator leaves that died between its commit and the second
     // phase: its own transaction with the decision row, and a participant.
-    let (xid, life) = (first.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
+    // The transaction stays open until it has that row, or recovery could roll the participant back.
+    let coordinator = cluster.superuser(1)?;
+    coordinator.run("BEGIN")?;
+    let (xid, life) = (coordinator.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
     let key = prepare_by_hand(&cluster, 2, &format!("{life}_{xid}"), "2")?;
-    cluster.superuser(1)?.run(&format!(
+    coordinator.run(&format!(
         "INSERT INTO shardman.commit_decision VALUES (1, {life}, {xid}, '{{2}}', NULL, now())"
     ))?;
+    coordinator.run("COMMIT")?;
     wait_until_none_is_in_doubt(&cluster, 2)?;
     assert_eq!(first.value(&format!("SELECT v FROM t WHERE id = {key}"))?, "late");
     eventually("the decision has gone", BOUND, || {

@@ -75,6 +75,10 @@ fn a_killed_node_leaves_copies_equal_and_loses_nothing() -> anyhow::Result<()> {
             })
             .collect();
         let harmed = (|| {
+            // A writer's second commit shows that its first was acknowledged.
+            eventually("every writer has written", Duration::from_secs(60), || {
+                Ok((first.integer("SELECT min(n) FROM t")? > 1).then_some(()))
+            })?;
             // The home of the table, and one that is not.
             for node in [2, 1] {
                 thread::sleep(Duration::from_millis(1500));

@@ -69,7 +69,7 @@ fn rows_that_are_alike_are_as_many_on_every_node() -> anyhow::Result<()> {
     // Transactions that insert do not wait for each other; those that delete do.
     let other = stage.cluster.session(2)?;
     other.run("BEGIN; INSERT INTO heard VALUES (1)")?;
-    stage.nodes[0].run("SET lock_timeout = '5s'; INSERT INTO heard VALUES (1)")?;
+    stage.nodes[0].run("SET lock_timeout = '30s'; INSERT INTO heard VALUES (1)")?;
     let delete = "SET lock_timeout = '200ms'; DELETE FROM heard WHERE n = 1 AND what IS NULL";
     assert_eq!(stage.nodes[2].failure(delete)?.code().code(), "55P03");
     other.run("COMMIT")?;

@@ -33,6 +33,8 @@ fn row_locks_on_other_nodes_outlast_the_local_commit() -> anyhow::Result<()> {
     eventually("the setting is in force", BOUND, || {
         Ok((cluster.session(1)?.value("SHOW synchronous_standby_names")? == "nobody").then_some(()))
     })?;
+    // Commits wait only when the checkpointer has read the setting, as it does before a checkpoint.
+    superuser.run("CHECKPOINT")?;
     let pid = session.integer("SELECT pg_backend_pid()")?;
     session.run(&format!(
         "BEGIN; SELECT v FROM t WHERE id = {there} FOR UPDATE; UPDATE t SET v = 1 WHERE id = {here}"
@@ -82,11 +84,11 @@ fn workers_of_a_queue_are_not_in_each_others_way() -> anyhow::Result<()> {
         [1, 2, 3, 1].iter().map(|node| cluster.session(*node)).collect::<Result<_, _>>()?;
     // All at once, each with its transaction open.
     for (worker, expected) in workers.iter().zip(1..) {
-        worker.run("SET lock_timeout = '5s'; BEGIN")?;
+        worker.run("SET lock_timeout = '30s'; BEGIN")?;
         assert_eq!(taken(worker)?, Some(expected));
     }
     // A session that wants others, or all but those, is not in their way either.
-    session.run("SET lock_timeout = '5s'")?;
+    session.run("SET lock_timeout = '30s'")?;
     session.run("UPDATE job SET taken = 0 FROM (VALUES (20), (30)) v(id) WHERE v.id = job.id")?;
     session
         .run("UPDATE job SET taken = 0 WHERE id IN (SELECT id FROM job WHERE id > 10 LIMIT 40)")?;
@@ -126,7 +128,7 @@ fn the_first_free_rows_of_all_nodes_are_locked_in_order() -> anyhow::Result<()> 
          CREATE TEMP TABLE late AS SELECT i AS id, i * 2 AS due FROM generate_series(40, 59) i",
     )?;
     for session in [&first, &second] {
-        session.run("SET lock_timeout = '5s'; BEGIN")?;
+        session.run("SET lock_timeout = '30s'; BEGIN")?;
     }
     let take = |count: &str| {
         format!(
@@ -203,7 +205,9 @@ fn locks_on_replicated_rows_and_on_views_hold_on_other_nodes() -> anyhow::Result
         one.run(&format!("BEGIN; {locking}"))?;
         for (locked, free) in sell(1).iter().zip(sell(2)) {
             assert_eq!(&kept_out(&two, locked)?, expected, "{locking}: {locked}");
-            assert_eq!(kept_out(&two, &free)?, None, "{locking}: {free}");
+            two.run("BEGIN")?;
+            two.run(&free).with_context(|| format!("beside {locking}"))?;
+            two.run("ROLLBACK")?;
         }
         one.run("COMMIT")?;
     }

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use regress::{Moment, ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
+use regress::{Moment, ODD_COLUMN, ODD_TABLE, Session, TestCluster, eventually};
 
 use crate::twins::are_refused;
 use crate::waiting::{code_of, pause_worker};
@@ -175,6 +175,9 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
     busy.run("BEGIN; UPDATE t SET n = 3 WHERE id = 2")?;
     thread::scope(|scope| {
         let waits = scope.spawn(|| busy.failure("SELECT pg_sleep(60)"));
+        eventually("the statement runs", BOUND, || {
+            Ok(three.rows("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")?.pop())
+        })?;
         one.run("UPDATE t SET n = 1 WHERE id = 2")?;
         let error = waits.join().expect("no panic")?;
         assert_eq!(error.code().code(), SERIALIZATION_FAILURE, "{}", error.message());
@@ -194,10 +197,7 @@ fn who_is_second_is_told_so_and_nobody_waits_for_a_row_that_is_decided() -> anyh
         b.run("BEGIN")?;
         b.run(second)?;
         // Not applied on the node of the second, as if it were far away.
-        let pid = cluster
-            .superuser(2)?
-            .value("SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman log worker'")?;
-        let paused = PausedProcess::stop(&pid)?;
+        let paused = pause_worker(&cluster.superuser(2)?, "log worker")?;
         a.run("COMMIT")?;
         let outcome = match b.run("COMMIT") {
             Ok(()) => "committed".to_owned(),

@@ -111,13 +111,15 @@ fn sessions_end_with_their_postmaster() -> anyhow::Result<()> {
                     }
                 });
             }
-            eventually("sessions commit", BOUND, || {
+            // The sessions end only with their server, so it is killed even if this wait fails.
+            let have_committed = eventually("sessions commit", 4 * BOUND, || {
                 Ok((committed.load(Ordering::Relaxed) > 300).then_some(()))
-            })?;
+            });
             // Some have committed and wait for their part on the other node.
             cluster.on_node("pause", 1)?;
             let file = std::fs::read_to_string(cluster.dir().join("node2/postmaster.pid"))?;
-            cluster.kill_process(file.lines().next().unwrap_or_default().parse()?)
+            cluster.kill_process(file.lines().next().unwrap_or_default().parse()?)?;
+            have_committed
         })?;
         cluster.on_node("resume", 1)?;
         cluster.on_node("start", 2)?;

@@ -66,17 +66,20 @@ fn who_gives_up_is_as_after_any_failed_statement(cluster: &TestCluster) -> anyho
     for node in [1, 2] {
         for (setting, code) in [("statement_timeout", "57014"), ("lock_timeout", "55P03")] {
             let session = cluster.session(node)?;
-            session.run(&format!("SET {setting} = '300ms'"))?;
-            assert_eq!(session.failure(&create("late"))?.code().code(), code);
+            // The setting is rolled back with the statement, so it limits no other.
+            let late = format!("SET {setting} = '300ms'; {}", create("late"));
+            assert_eq!(session.failure(&late)?.code().code(), code);
             assert_eq!(session.integer("SELECT 1")?, 1, "no transaction is left behind");
             // Nor is one that goes on behind a savepoint.
             session.run("BEGIN; SAVEPOINT s")?;
-            assert_eq!(session.failure(&create("late"))?.code().code(), code);
+            assert_eq!(session.failure(&late)?.code().code(), code);
             session.run("ROLLBACK TO s; COMMIT")?;
         }
     }
     holder.run("ROLLBACK")?;
-    cluster.session(1)?.run("SET lock_timeout = '5s'; CREATE TABLE x (id int) WITH (distributed_by = 'id', num_parts = 3); DROP TABLE x")
+    cluster
+        .session(1)?
+        .run("CREATE TABLE x (id int) WITH (distributed_by = 'id', num_parts = 3); DROP TABLE x")
 }
 
 /// One has changed the schema and wants a table that the other has locked; the other wants to

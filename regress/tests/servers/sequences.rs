@@ -325,16 +325,18 @@ fn values_stay_unique_while_servers_are_killed() -> anyhow::Result<()> {
                 })
             })
             .collect();
-        for node in [2u16, 3, 1] {
+        let killed = [2u16, 3, 1].into_iter().try_for_each(|node| {
             std::thread::sleep(Duration::from_millis(700));
             cluster.on_node("kill", node)?;
             cluster.on_node("start", node)?;
             eventually("the node draws again", BOUND, || {
                 let session = cluster.session(node)?;
                 session.integer("SELECT nextval('s_id_seq')").map(Some)
-            })?;
-        }
+            })
+            .map(drop)
+        });
         done.store(true, Ordering::Relaxed);
+        killed?;
         let drawn = workers.into_iter().flat_map(|worker| worker.join().unwrap_or_default());
         anyhow::Ok(drawn.collect::<Vec<i64>>())
     })?;

@@ -333,8 +333,8 @@ fn advisory(nodes: &[&Session]) -> anyhow::Result<()> {
         let error = other.failure("SELECT shardman.advisory_xact_lock(42)")?;
         assert_eq!(error.code().code(), "55P03", "{error:?}");
         holder.run("COMMIT")?;
-        assert_eq!(other.value("SELECT shardman.try_advisory_xact_lock(42)")?, "t");
         other.run("RESET lock_timeout")?;
+        assert_eq!(other.value("SELECT shardman.try_advisory_xact_lock(42)")?, "t");
     }
     session_locks(nodes)
 }

@@ -192,6 +192,11 @@ impl HalfDone {
             let prepared = third.integer("SELECT count(*) FROM shardman.in_doubt")?;
             Ok((prepared == 1).then_some(()))
         })?;
+        // A part is listed before its backend has sent the reply to PREPARE.
+        let wait_event = format!("SELECT wait_event FROM pg_stat_activity WHERE pid = {pid}");
+        eventually("node 3 has replied", BOUND, || {
+            Ok((third.value(&wait_event)? == "ClientRead").then_some(()))
+        })?;
         let stopped = PausedProcess::stop(&pid)?;
         closer.run("ROLLBACK")?;
         let second = cluster.session(2)?;
@@ -276,7 +281,7 @@ fn a_session_that_ends_while_it_waits_at_a_closed_gate_shuts_it_for_nobody() -> 
     let cluster = TestCluster::up(2)?;
     let reader = bank(&cluster)?;
     let closer = cluster.node_session(1)?;
-    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'Extension' AND query LIKE 'INSERT INTO here%'";
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Extension' AND query LIKE 'INSERT INTO here%'";
     reader.run("CREATE TABLE here (i int)")?;
     for end in ["pg_cancel_backend", "pg_terminate_backend"] {
         let writer = cluster.session(1)?;

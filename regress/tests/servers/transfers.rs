@@ -50,10 +50,6 @@ fn open(cluster: &TestCluster, node: u16) -> anyhow::Result<Session> {
 #[test]
 fn transfers_under_killed_sessions_keep_the_sum() -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(3)?;
-    for node in 1..=3 {
-        cluster.superuser(node)?.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
-        cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
-    }
     let session = cluster.session(1)?;
     session.run(
         "CREATE TABLE account (id int PRIMARY KEY, bal bigint) \
@@ -63,6 +59,10 @@ fn transfers_under_killed_sessions_keep_the_sum() -> anyhow::Result<()> {
         "INSERT INTO account SELECT g, {BALANCE} FROM generate_series(0, {}) g",
         ACCOUNTS - 1
     ))?;
+    for node in 1..=3 {
+        cluster.superuser(node)?.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
+        cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
+    }
     let done = std::thread::scope(|scope| {
         let cluster = &cluster;
         let clients: Vec<_> =

@@ -50,7 +50,10 @@ fn who_waits_for_a_node_that_vanished_is_told_in_time() -> anyhow::Result<()> {
         let forgotten = scope.spawn(|| vanishing.run(&format!("BEGIN; {}", change(of_two[0]))));
         let told = scope.spawn(|| waiting.run(&change(there)));
         let patient = scope.spawn(|| inserting.run(&many));
-        std::thread::sleep(Duration::from_millis(500));
+        regress::eventually("all three wait for their locks", 10 * TIMEOUT, || {
+            let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted";
+            Ok((holder.integer(waits)? >= 2 && local.integer(waits)? >= 1).then_some(()))
+        })?;
 
         let lost = cluster.lose(3)?;
         holder.run("COMMIT")?;

@@ -60,7 +60,7 @@ pub fn code_of(outcome: &anyhow::Result<()>) -> Option<&str> {
 pub fn pause_worker(session: &Session, worker: &str) -> anyhow::Result<PausedProcess> {
     let idle = format!(
             "SELECT pid FROM pg_stat_activity
-         WHERE backend_type = 'shardman {worker}' AND wait_event = 'Extension' AND xact_start IS NULL"
+         WHERE backend_type = 'shardman {worker}' AND wait_event_type = 'Extension' AND xact_start IS NULL"
         );
     eventually("the worker is idle", Duration::from_secs(100), || {
         let paused = PausedProcess::stop(&session.value(&idle)?)?;

@@ -10,6 +10,7 @@ use regress::{
 };
 
 use crate::schema_crashes::case::{Boundary, Case, Fault, Work};
+use crate::waiting::pause_worker;
 
 const NODES: u16 = 3;
 const COORDINATOR: u16 = 2;
@@ -117,10 +118,7 @@ impl Stage {
     pub fn meet_a_busy_part(&self) -> anyhow::Result<()> {
         let client = self.session(COORDINATOR)?;
         let there = self.cluster.superuser(PARTICIPANT)?;
-        let queue = there.value(
-            "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman schema worker'",
-        )?;
-        let queue = PausedProcess::stop(&queue)?;
+        let queue = pause_worker(&there, "schema worker")?;
         // While the server started, its queue may have had to wait for a majority.
         let said_before = self.log_of(PARTICIPANT)?.len();
         let stop = self.cluster.proxy(PARTICIPANT).stop_at("COMMIT PREPARED", Moment::Request);
