@@ -24,6 +24,7 @@ INSERT INTO sharded.buyer SELECT * FROM single.buyer;
 INSERT INTO sharded.bill SELECT * FROM single.bill;
 INSERT INTO sharded.part SELECT * FROM single.part;
 CREATE INDEX ON sharded.bill (buyer); CREATE INDEX ON sharded.bill (part); CREATE INDEX ON single.bill (buyer);
+    CREATE INDEX ON single.bill (part);
 ANALYZE sharded.buyer, sharded.bill, sharded.part, single.buyer, single.bill, single.part";
 
 const QUERIES: [&str; 22] = [
@@ -67,9 +68,9 @@ fn rows_that_are_read_first_give_the_answers_of_one_server() -> anyhow::Result<(
     session.run(TABLES)?;
     let mut wrong = String::new();
     for sql in QUERIES {
-        session.run("SET search_path = single")?;
+        session.run("SET search_path = single; SET jit = off")?;
         let mut wanted = session.rows(sql)?;
-        session.run("SET search_path = sharded")?;
+        session.run("SET search_path = sharded; RESET jit")?;
         let mut found = session.rows(sql)?;
         wanted.sort();
         found.sort();

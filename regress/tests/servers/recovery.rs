@@ -196,7 +196,10 @@ fn killing_nodes_during_transfers_keeps_the_sum_and_leaves_nothing_prepared() ->
                     (seed >> 33) % below
                 };
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                    let Ok(session) = cluster.session(1 + draw(3) as u16) else { continue };
+                    let Ok(session) = cluster.session(1 + draw(3) as u16) else {
+                        std::thread::sleep(Duration::from_millis(50));
+                        continue;
+                    };
                     for _ in 0..20 {
                         let (from, to) = (1 + draw(60), 1 + draw(60));
                         let transfer = format!(

@@ -159,6 +159,10 @@ fn under_load(
                         client
                             .step(step)
                             .with_context(|| format!("client {number}, step {step}"))?;
+                        // One client writes without a pause; the others leave CPU time to the job.
+                        if number > 1 {
+                            std::thread::sleep(Duration::from_millis(30));
+                        }
                     }
                     Ok(client)
                 })
@@ -244,8 +248,9 @@ const GROUP: &str = "
 
 /// What a job that is to begin from a session of node 2 works at.
 fn job_of(cluster: &TestCluster, number: i64) -> anyhow::Result<i64> {
+    let session = cluster.session(1)?;
     eventually("the job is submitted", BOUND, || {
-        let jobs = cluster.session(1)?.rows(&format!(
+        let jobs = session.rows(&format!(
             "SELECT id FROM shardman.cmd_log WHERE cmd_type ~ '_table$' ORDER BY id OFFSET {number} LIMIT 1"
         ))?;
         Ok(jobs.into_iter().flatten().flatten().next())
@@ -256,8 +261,9 @@ fn job_of(cluster: &TestCluster, number: i64) -> anyhow::Result<i64> {
 
 /// Waits until a job is at a step.
 fn is_at(cluster: &TestCluster, job: i64, step: &str) -> anyhow::Result<()> {
+    let session = cluster.session(1)?;
     eventually(&format!("job {job} is at {step}"), BOUND, || {
-        let state = cluster.session(1)?.value(&format!(
+        let state = session.value(&format!(
             "SELECT coalesce(state, '') || ' ' || coalesce(message, '') || ' ' || status FROM shardman.cmd_log WHERE id = {job}"
         ))?;
         ensure!(!state.ends_with("failed"), "{state}");

@@ -35,6 +35,8 @@ fn write(cluster: &TestCluster, at: u16, done: &AtomicBool) -> anyhow::Result<Wr
         match open.run(&sql) {
             Ok(()) => written.acknowledged += 1,
             Err(error) => {
+                // Every write fails at once while a node is away.
+                thread::sleep(Duration::from_millis(20));
                 let code = regress::db_error(&error).map(|db| db.code().code().to_owned());
                 match code.as_deref() {
                     // Rolled back for certain: the client was told so.
@@ -266,11 +268,11 @@ fn a_node_returns_although_an_index_names_helpers_without_their_schemas() -> any
          CREATE FUNCTION norm(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT own(common($1))';
          CREATE TABLE t (id int PRIMARY KEY) WITH (replicated); CREATE INDEX ON t (norm(id))",
     )?;
+    let two = cluster.session(2)?;
     let third_becomes = |wanted: &str| {
         eventually(&format!("node 3 is {wanted}"), Duration::from_secs(60), || {
             let state = "SELECT state FROM shardman.node WHERE id = 3";
-            Ok((one.value(state)? == wanted && cluster.session(2)?.value(state)? == wanted)
-                .then_some(()))
+            Ok((one.value(state)? == wanted && two.value(state)? == wanted).then_some(()))
         })
     };
     cluster.on_node("kill", 3)?;

@@ -170,7 +170,10 @@ fn ask_until_answered(cluster: &TestCluster, sql: String) -> anyhow::Result<()> 
     let begun = Instant::now();
     while begun.elapsed() < BOUND {
         // Refused while the server starts.
-        let Ok(session) = cluster.session(2) else { continue };
+        let Ok(session) = cluster.session(2) else {
+            thread::sleep(Duration::from_millis(10));
+            continue;
+        };
         match session.integer(&sql) {
             Ok(_) => return Ok(()),
             Err(error) => {

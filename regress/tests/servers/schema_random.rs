@@ -136,6 +136,7 @@ fn schema_changes_end_while_nodes_restart() -> anyhow::Result<()> {
                     while begun.elapsed() < long {
                         // Refused while a server starts.
                         let Ok(session) = cluster.session(1 + (number % 3) as u16) else {
+                            thread::sleep(Duration::from_millis(50));
                             continue;
                         };
                         for _ in 0..20 {

@@ -309,6 +309,7 @@ fn values_stay_unique_while_servers_are_killed() -> anyhow::Result<()> {
                     let mut session = None;
                     while !done.load(Ordering::Relaxed) {
                         let Some(open) = session.as_ref() else {
+                            std::thread::sleep(Duration::from_millis(20));
                             session = cluster.session(node).ok();
                             continue;
                         };

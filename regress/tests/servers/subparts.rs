@@ -383,6 +383,10 @@ fn write(cluster: &TestCluster, device: u16, is_over: &AtomicBool) -> anyhow::Re
             ))?;
         }
         rows += 1;
+        // One device is written without a pause; the others leave CPU time to the moves.
+        if device > 1 {
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
     Ok(rows)
 }

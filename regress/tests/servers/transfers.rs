@@ -63,15 +63,16 @@ fn transfers_under_killed_sessions_keep_the_sum() -> anyhow::Result<()> {
         cluster.superuser(node)?.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
         cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
     }
+    let admins = [cluster.superuser(1)?, cluster.superuser(2)?, cluster.superuser(3)?];
     let done = std::thread::scope(|scope| {
         let cluster = &cluster;
         let clients: Vec<_> =
             (0..CLIENTS).map(|client| scope.spawn(move || transfer(cluster, client))).collect();
         let start = Instant::now();
         while start.elapsed() < TIME {
-            for node in 1..=3 {
+            for admin in &admins {
                 std::thread::sleep(Duration::from_millis(120));
-                cluster.superuser(node)?.run(
+                admin.run(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                      WHERE usename = 'shardman_node' AND query LIKE '%account%' \
                      ORDER BY random() LIMIT 1",
