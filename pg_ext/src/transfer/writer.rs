@@ -286,6 +286,7 @@ fn other_columns(sent: &Relation) -> Report {
         PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
         format!("the copy of partition {} has other columns", sent.name),
     )
+    .detail("The columns that the source has sent are not those of the table on this node.")
 }
 
 fn replaced(sent: &Relation) -> Report {
@@ -296,4 +297,5 @@ fn replaced(sent: &Relation) -> Report {
             sent.name
         ),
     )
+    .detail("A concurrent transaction has dropped or renamed the table.")
 }

@@ -326,6 +326,7 @@ impl<'a> Online<'a> {
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("table {} was altered meanwhile", self.wanted.relation),
         )
+        .hint("Run the statement again, and do not alter the table until its job has ended.")
     }
 
     fn each_changes(

@@ -153,7 +153,8 @@ impl Applier {
             Some(true) => Err(Report::new(
                 PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
                 format!("another process has applied changes of node {}", self.source),
-            )),
+            )
+            .detail("A promotion has applied them concurrently.")),
             _ => Ok(()),
         }
     }

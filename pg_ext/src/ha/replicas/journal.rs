@@ -26,7 +26,8 @@ impl Journal {
             Err(OpenError::InUse) => Err(Report::new(
                 PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
                 format!("another process has the changes that were received of node {source}"),
-            )),
+            )
+            .detail("Only one process at a time can have the journal of a node open.")),
             Err(OpenError::Io(error)) => Err(failed(error)),
         }
     }

@@ -180,6 +180,7 @@ fn registration_lost(Relocation { group, partition, .. }: &Relocation) -> Report
             "the tables were changed while partition {partition} of group {group} was being copied"
         ),
     )
+    .hint("The job tries again by itself. Its state is in shardman.cmd_log.")
 }
 
 fn damaged(what: &str) -> Report {
@@ -187,4 +188,5 @@ fn damaged(what: &str) -> Report {
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("could not read the {what} of a move"),
     )
+    .hint("The job tries again by itself. Its state is in shardman.cmd_log.")
 }

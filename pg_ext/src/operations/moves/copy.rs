@@ -205,4 +205,5 @@ fn gone(leaf: &Leaf) -> Report {
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("the copy of partition {} is gone", leaf.name),
     )
+    .hint("The job tries again by itself. Its state is in shardman.cmd_log.")
 }
