@@ -3,6 +3,7 @@
 mod advisory_locks;
 mod applications;
 mod asynchronous;
+mod bounded_transfers;
 mod casts;
 mod certificates;
 mod changed_names;
