@@ -21,6 +21,7 @@ pub mod nodes;
 pub mod plan_dependencies;
 pub mod plans;
 pub mod privileges;
+pub mod query;
 pub mod relation;
 pub mod routing;
 pub mod rows;
@@ -32,6 +33,7 @@ pub mod transaction;
 pub mod tuples;
 pub mod txn_local;
 pub mod wait;
+pub mod worker;
 
 // The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.
 #[allow(unused_imports)]

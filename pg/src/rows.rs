@@ -16,7 +16,8 @@ use crate::error::report::Report;
 pub type TextRow = Vec<Option<String>>;
 
 /// Runs a query as the current user and returns its rows. It assigns no transaction id, and
-/// takes a new snapshot only if the current transaction or subtransaction has one.
+/// takes a new snapshot only if the current transaction or subtransaction has one. The query is planned
+/// for this call, under the caller's search path; [`crate::query::select`] is for constant text.
 pub fn select<R>(query: &str, arguments: &[DatumWithOid<'_>]) -> Result<Vec<R>, Report>
 where
     R: for<'a> FromRow<SpiHeapTupleData<'a>>,

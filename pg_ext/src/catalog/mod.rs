@@ -7,7 +7,6 @@ pub mod event_triggers;
 pub mod generated;
 pub mod grantors;
 pub mod key_types;
-mod latest;
 pub mod objects;
 pub mod own_work;
 pub mod partition_for_value;
@@ -28,8 +27,8 @@ pub mod used_objects;
 mod user_switch;
 pub mod value_hash;
 
-pub use latest::read_latest;
 pub use printable::{check_printable, check_printable_table, check_printable_views};
+pub use queries::read_latest_uncached as read_latest;
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
     forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,

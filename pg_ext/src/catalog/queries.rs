@@ -1,36 +1,36 @@
-//! The extension's queries of the catalogues, each planned once in a backend.
-#![allow(unsafe_code)]
-
-use std::cell::RefCell;
-use std::collections::HashMap;
-use std::ffi::CString;
+//! The extension's queries of the catalogues. All but [`select_one`] run as the catalogues' owner.
+//!
+//! Their results are used together with PostgreSQL's caches and are cached beyond the transaction, so they see what is
+//! committed now, also under REPEATABLE READ. A query that is not pinned (see [`pg::query`]) must qualify every name,
+//! since the user's search path is in force.
 
 use pg::Report;
+use pg::query::{Access, Query, Rows};
 use pg::rows::TextRow;
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
-use super::latest::{spi_failed, text_rows};
 use super::user_switch::ActingAs;
 
-thread_local! {
-    static PLANS: RefCell<HashMap<&'static str, pg_sys::SPIPlanPtr>> = RefCell::default();
+/// The first value of a pinned query; `None` if it is NULL or there is no row.
+pub fn look_up_pinned<T: FromDatum + IntoDatum>(
+    query: &'static str,
+    arguments: &[DatumWithOid<'_>],
+) -> Result<Option<T>, Report> {
+    run(Query::Pinned(query), Access::Latest, arguments, |rows| {
+        rows.typed().next().unwrap_or(Ok(None))
+    })
 }
 
-/// The first value of a query's first row, read as the owner of the catalogues.
+/// The first value of a query under the user's search path. Its type is not checked.
+#[allow(unsafe_code)]
 pub fn look_up<T: FromDatum>(
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
 ) -> Result<Option<T>, Report> {
-    run(query, arguments, None, |table| {
-        // SAFETY: `run` passes a result that SPI still holds, and the value is copied before SPI frees it.
-        unsafe {
-            let row = table.filter(|table| table.numvals > 0).map(|table| (table, *table.vals))?;
-            let mut is_null = true;
-            let value = pg_sys::SPI_getbinval(row.1, row.0.tupdesc, 1, &mut is_null);
-            T::from_datum(value, is_null)
-        }
-    })
+    // SAFETY: each caller names the type of its constant query's first column, as a type that owns its data.
+    let first = |rows: &Rows<'_>| Ok(unsafe { rows.first_unchecked() });
+    run(Query::Unpinned(query), Access::Latest, arguments, first)
 }
 
 /// The first value of a query that is planned for this call and runs with the current user's privileges. Unlike
@@ -42,20 +42,25 @@ pub fn select_one<T: FromDatum + IntoDatum>(
     Ok(Spi::connect(|client| client.select(query, None, arguments)?.first().get_one())?)
 }
 
-/// Runs a statement that changes the catalogues, as their owner.
+/// Runs a pinned statement that changes the catalogues.
+pub fn write_pinned(query: &'static str, arguments: &[DatumWithOid<'_>]) -> Result<(), Report> {
+    run(Query::Pinned(query), Access::Latest, arguments, |_| Ok(()))
+}
+
+/// Runs a statement that changes the catalogues, under the user's search path.
 pub fn write(query: &'static str, arguments: &[DatumWithOid<'_>]) -> Result<(), Report> {
-    run(query, arguments, None, |_| ())
+    run(Query::Unpinned(query), Access::Latest, arguments, |_| Ok(()))
 }
 
 /// The rows of a query on the catalogue `source`, every value as text: what is committed now and
 /// what this transaction has written, whatever snapshot the user's statement runs with.
+#[allow(unsafe_code)]
 pub fn read_latest(
     source: pg_sys::Oid,
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
 ) -> Result<Vec<TextRow>, Report> {
-    // SAFETY: the function takes any OID, and the snapshot that it returns is copied at once.
-    let snapshot = || unsafe { pg_sys::GetCatalogSnapshot(source) };
+    let snapshot = || catalog_snapshot(source);
     // SAFETY: the push is paired with a pop. An error ends the (sub)transaction, which pops the snapshot, too.
     unsafe {
         if pg_sys::ActiveSnapshotSet() {
@@ -69,89 +74,34 @@ pub fn read_latest(
     }
 }
 
+/// Like [`read_latest`], for text that is built at run time. Planning it may take the transaction's snapshot.
+pub fn read_latest_uncached(source: pg_sys::Oid, query: &str) -> Result<Vec<TextRow>, Report> {
+    let snapshot = || catalog_snapshot(source);
+    run(Query::Uncached(query), Access::Snapshot(&snapshot), &[], |rows| Ok(rows.text()))
+}
+
 /// The rows of a query as a snapshot sees them, every value as text.
 pub fn read_with(
     snapshot: &dyn Fn() -> pg_sys::Snapshot,
     query: &'static str,
     arguments: &[DatumWithOid<'_>],
 ) -> Result<Vec<TextRow>, Report> {
-    run(query, arguments, Some(snapshot), |table| {
-        // SAFETY: SPI holds the result until this closure has returned.
-        table.map(|table| unsafe { text_rows(table) }).unwrap_or_default()
-    })
+    run(Query::Unpinned(query), Access::Snapshot(snapshot), arguments, |rows| Ok(rows.text()))
 }
 
-/// Runs a query with qualified names only, since the user's search_path is in force, and has
-/// `take` look at its rows. With a `snapshot` it only reads. Without one it sees what is committed now, also under
-/// REPEATABLE READ: results are used together with PostgreSQL's caches, and are cached beyond the transaction.
+/// The snapshot with which PostgreSQL would read the catalogue `source`. It must be copied at once.
+#[allow(unsafe_code)]
+fn catalog_snapshot(source: pg_sys::Oid) -> pg_sys::Snapshot {
+    // SAFETY: the function takes any OID.
+    unsafe { pg_sys::GetCatalogSnapshot(source) }
+}
+
 fn run<R>(
-    query: &'static str,
+    query: Query<'_>,
+    access: Access<'_>,
     arguments: &[DatumWithOid<'_>],
-    snapshot: Option<&dyn Fn() -> pg_sys::Snapshot>,
-    take: impl FnOnce(Option<&pg_sys::SPITupleTable>) -> R,
+    take: impl FnOnce(&Rows<'_>) -> Result<R, Report>,
 ) -> Result<R, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let mut values: Vec<_> = arguments
-        .iter()
-        .map(|it| it.datum().map_or(pg_sys::Datum::from(0), |datum| datum.sans_lifetime()))
-        .collect();
-    let nulls: Vec<_> =
-        arguments.iter().map(|it| if it.datum().is_some() { b' ' } else { b'n' } as _).collect();
-    // SAFETY: the calls follow the order that SPI requires; an error on the way unwinds, and the transaction's end
-    // cleans SPI up. There are as many values as the plan has parameters, which have the types of these arguments.
-    unsafe {
-        if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
-            return Err(spi_failed("SPI_connect"));
-        }
-        let plan = plan(query, arguments)?;
-        let is_read_only = snapshot.is_some();
-        let is_outdated = pg_sys::XactIsoLevel as u32 > pg_sys::XACT_READ_COMMITTED;
-        let snapshot = match snapshot {
-            Some(snapshot) => snapshot(),
-            None if is_outdated && !pg_sys::IsInParallelMode() => pg_sys::GetLatestSnapshot(),
-            None => std::ptr::null_mut(),
-        };
-        let done = pg_sys::SPI_execute_snapshot(
-            plan,
-            values.as_mut_ptr(),
-            nulls.as_ptr(),
-            snapshot,
-            std::ptr::null_mut(),
-            is_read_only,
-            !is_read_only,
-            0,
-        );
-        if done < 0 {
-            return Err(spi_failed("SPI_execute"));
-        }
-        let taken = take(pg_sys::SPI_tuptable.as_ref());
-        pg_sys::SPI_finish();
-        Ok(taken)
-    }
-}
-
-/// The cached generic plan of a query, prepared at its first use.
-///
-/// SAFETY: SPI is connected.
-unsafe fn plan(
-    query: &'static str,
-    arguments: &[DatumWithOid<'_>],
-) -> Result<pg_sys::SPIPlanPtr, Report> {
-    if let Some(plan) = PLANS.with_borrow(|plans| plans.get(query).copied()) {
-        return Ok(plan);
-    }
-    let text = CString::new(query).map_err(|_| spi_failed("The query"))?;
-    let mut types: Vec<_> = arguments.iter().map(DatumWithOid::oid).collect();
-    // SAFETY: SPI is connected, and `types` has `number` elements. A kept plan lives as long as the backend.
-    let plan = unsafe {
-        let options = pg_sys::CURSOR_OPT_GENERIC_PLAN as i32;
-        let number = types.len() as i32;
-        let plan = pg_sys::SPI_prepare_cursor(text.as_ptr(), number, types.as_mut_ptr(), options);
-        if plan.is_null() || pg_sys::SPI_keepplan(plan) != 0 {
-            return Err(spi_failed("SPI_prepare"));
-        }
-        plan
-    };
-    PLANS.with_borrow_mut(|plans| plans.insert(query, plan));
-    Ok(plan)
+    query.run(access, arguments, take)
 }
