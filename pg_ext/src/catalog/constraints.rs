@@ -1,6 +1,6 @@
 //! Changes the state of a constraint in `pg_constraint`.
 
-use pg::Report;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::relation::refresh_relation;
@@ -13,8 +13,8 @@ pub fn set_validated(
     is_validated: bool,
 ) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_constraint SET convalidated = $2 WHERE oid OPERATOR(pg_catalog.=) $1",
+    query::update(
+        "UPDATE pg_constraint SET convalidated = $2 WHERE oid = $1",
         &[constraint.into(), is_validated.into()],
     )?;
     refresh_relation(rel);

@@ -20,8 +20,8 @@ pub fn type_of_key_expression(rel: Oid) -> Result<Option<Oid>, Report> {
 /// The expressions of a table's partition key.
 #[allow(unsafe_code)]
 pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut pg_sys::Node>, Report> {
-    let stored = queries::look_up::<String>(
-        "SELECT partexprs::pg_catalog.text FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
+    let stored = queries::look_up_pinned::<String>(
+        "SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = $1",
         &[rel.into()],
     )?;
     let stored = stored.and_then(|stored| CString::new(stored).ok());

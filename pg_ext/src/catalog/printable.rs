@@ -29,9 +29,9 @@ fn view_definition(view: Oid) -> Option<String> {
 #[allow(unsafe_code)]
 pub fn check_printable_views(views: Vec<Oid>) -> Result<(), Report> {
     views.into_iter().try_for_each(|view| {
-        let trees = queries::look_up::<Vec<String>>(
-            "SELECT pg_catalog.array_agg(ev_action::pg_catalog.text) FROM pg_catalog.pg_rewrite
-             WHERE ev_class OPERATOR(pg_catalog.=) $1",
+        let trees = queries::look_up_pinned::<Vec<String>>(
+            "SELECT array_agg(ev_action::text) FROM pg_rewrite
+             WHERE ev_class = $1",
             &[view.into()],
         )?;
         // SAFETY: each text is a stored list of analysed queries.

@@ -25,19 +25,19 @@ pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
     if !is_upgraded() {
         return Ok(None);
     }
-    let found = queries::look_up::<String>(
-        "SELECT pg_catalog.json_build_object(
+    let found = queries::look_up_pinned::<String>(
+        "SELECT json_build_object(
                     'column', a.attname,
-                    'subparts', (SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_object(
+                    'subparts', (SELECT coalesce(json_agg(json_build_object(
                                             'number', s.snum, 'name', s.name, 'is_detached', s.is_detached,
-                                            'range', pg_catalog.json_build_object('lower', s.lower, 'upper', s.upper)) ORDER BY s.snum), '[]')
-                                 FROM shardman.subpart AS s WHERE s.table_id OPERATOR(pg_catalog.=) l.table_id),
-                    'retention', CASE WHEN l.step IS NOT NULL THEN pg_catalog.json_build_object(
-                                     'step', shardman.print_bound(l.step), 'ahead', l.ahead, 'keep', shardman.print_bound(l.keep)) END)::pg_catalog.text
+                                            'range', json_build_object('lower', s.lower, 'upper', s.upper)) ORDER BY s.snum), '[]')
+                                 FROM shardman.subpart AS s WHERE s.table_id = l.table_id),
+                    'retention', CASE WHEN l.step IS NOT NULL THEN json_build_object(
+                                     'step', shardman.print_bound(l.step), 'ahead', l.ahead, 'keep', shardman.print_bound(l.keep)) END)::text
          FROM shardman.second_level AS l
-              JOIN shardman.sharded_table AS t ON t.table_id OPERATOR(pg_catalog.=) l.table_id
-              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) t.rel AND a.attnum OPERATOR(pg_catalog.=) l.attnum
-         WHERE l.table_id OPERATOR(pg_catalog.=) $1",
+              JOIN shardman.sharded_table AS t ON t.table_id = l.table_id
+              JOIN pg_attribute AS a ON a.attrelid = t.rel AND a.attnum = l.attnum
+         WHERE l.table_id = $1",
         &[(table.0 as i64).into()],
     )?;
     let read = |json: String| {
@@ -74,10 +74,10 @@ pub fn renaming_bound(table: TableId, old: &str, new: &str) -> [String; 2] {
 
 /// Records the second level of a table that is registered as `rel`.
 pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "INSERT INTO shardman.second_level (table_id, attnum)
-         SELECT $1, attnum FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) $2 AND attname OPERATOR(pg_catalog.=) $3::pg_catalog.name",
+         SELECT $1, attnum FROM pg_attribute
+         WHERE attrelid = $2 AND attname = $3::name",
         &[(table.0 as i64).into(), rel.into(), level.column.as_str().into()],
     )?;
     retain(table, level.retention.as_ref())?;
@@ -86,7 +86,7 @@ pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result
 
 /// Records a new range, or the new bounds and state of an existing one.
 pub fn record_range(table: TableId, subpart: &Subpart) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name) VALUES ($1, $2, $3, $4, $5, $6)
          ON CONFLICT (table_id, snum) DO UPDATE
          SET lower = excluded.lower, upper = excluded.upper, is_detached = excluded.is_detached",
@@ -103,19 +103,19 @@ pub fn record_range(table: TableId, subpart: &Subpart) -> Result<(), Report> {
 
 /// Records that a range is detached from its table.
 pub fn detach(table: TableId, number: u32) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "UPDATE shardman.subpart SET is_detached = true
-         WHERE table_id OPERATOR(pg_catalog.=) $1 AND snum OPERATOR(pg_catalog.=) $2",
+         WHERE table_id = $1 AND snum = $2",
         &[(table.0 as i64).into(), i64::from(number).into()],
     )
 }
 
 /// Records the retention rule by which a table's ranges are created and dropped.
 pub fn retain(table: TableId, retention: Option<&Retention>) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "UPDATE shardman.second_level
-         SET step = $2::pg_catalog.interval, ahead = $3, keep = $4::pg_catalog.interval
-         WHERE table_id OPERATOR(pg_catalog.=) $1",
+         SET step = $2::interval, ahead = $3, keep = $4::interval
+         WHERE table_id = $1",
         &[
             (table.0 as i64).into(),
             retention.map(|it| it.step.clone()).into(),
@@ -127,9 +127,9 @@ pub fn retain(table: TableId, retention: Option<&Retention>) -> Result<(), Repor
 
 /// Removes a range from the catalogue.
 pub fn remove(table: TableId, number: u32) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "DELETE FROM shardman.subpart
-         WHERE table_id OPERATOR(pg_catalog.=) $1 AND snum OPERATOR(pg_catalog.=) $2",
+         WHERE table_id = $1 AND snum = $2",
         &[(table.0 as i64).into(), i64::from(number).into()],
     )
 }
@@ -141,14 +141,8 @@ pub fn forget(table: TableId) -> Result<(), Report> {
     }
     let table = table.0 as i64;
     drop_detached(table)?;
-    queries::write(
-        "DELETE FROM shardman.subpart WHERE table_id OPERATOR(pg_catalog.=) $1",
-        &[table.into()],
-    )?;
-    queries::write(
-        "DELETE FROM shardman.second_level WHERE table_id OPERATOR(pg_catalog.=) $1",
-        &[table.into()],
-    )
+    queries::write_pinned("DELETE FROM shardman.subpart WHERE table_id = $1", &[table.into()])?;
+    queries::write_pinned("DELETE FROM shardman.second_level WHERE table_id = $1", &[table.into()])
 }
 
 /// Gives the ranges of each partition to the partition's owner.
@@ -173,8 +167,8 @@ pub fn align_owners() -> Result<(), Report> {
 
 /// Drops a table's detached ranges, which DROP TABLE does not reach.
 fn drop_detached(table: i64) -> Result<(), Report> {
-    let is_detached = queries::look_up::<bool>(
-        "SELECT true FROM shardman.subpart WHERE table_id OPERATOR(pg_catalog.=) $1 AND is_detached LIMIT 1",
+    let is_detached = queries::look_up_pinned::<bool>(
+        "SELECT true FROM shardman.subpart WHERE table_id = $1 AND is_detached LIMIT 1",
         &[table.into()],
     )?;
     if is_detached != Some(true) {

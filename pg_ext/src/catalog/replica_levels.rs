@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cluster::TableId;
-use pg::{Report, rows};
+use pg::{Report, query};
 
 use super::relation::find_catalog;
 use super::user_switch::ActingAs;
@@ -20,6 +20,6 @@ pub fn levels() -> Result<BTreeMap<TableId, u16>, Report> {
     }
     let _acting = ActingAs::owner_of_the_catalogs();
     let levels =
-        rows::select::<(i64, i32)>("SELECT group_id, replicas FROM shardman.replica_level", &[])?;
+        query::select::<(i64, i32)>("SELECT group_id, replicas FROM shardman.replica_level", &[])?;
     Ok(levels.into_iter().map(|(group, level)| (TableId(group as u64), level as u16)).collect())
 }

@@ -3,7 +3,7 @@
 use cluster::SequenceId;
 use cluster::metadata::SequenceBounds;
 use cluster::sharding::SequenceDefinition;
-use pg::{Report, relation, rows, syscache};
+use pg::{Report, query, relation, syscache};
 use pgrx::prelude::*;
 use serde::Deserialize;
 
@@ -74,8 +74,8 @@ fn next_value(rel: pg_sys::Oid, increment: i64) -> Result<Option<i64>, Report> {
 
 /// The sequences that belong to a table's columns.
 pub fn owned_sequences(table: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let found = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(s) FROM shardman.owned_sequences($1) AS s",
+    let found = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(s) FROM shardman.owned_sequences($1) AS s",
         &[table.into()],
     )?;
     Ok(found.unwrap_or_default())
@@ -86,11 +86,11 @@ pub fn owned_sequences(table: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
 pub fn standalone_sequences() -> Result<Vec<(String, SequenceDefinition)>, Report> {
     let found = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        rows::select::<(String, pg_sys::Oid)>(
-            "SELECT pg_catalog.pg_get_userbyid(c.relowner)::pg_catalog.text, m.rel
+        query::select::<(String, pg_sys::Oid)>(
+            "SELECT pg_get_userbyid(c.relowner)::text, m.rel
                  FROM shardman.managed_sequence AS m
-                      JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) m.rel
-                 WHERE m.rel OPERATOR(pg_catalog.<>) ALL (ARRAY(
+                      JOIN pg_class AS c ON c.oid = m.rel
+                 WHERE m.rel <> ALL (ARRAY(
                      SELECT s FROM (SELECT rel FROM shardman.sharded_table
                                     UNION ALL SELECT rel FROM shardman.replicated_table) AS t,
                                    shardman.owned_sequences(t.rel) AS s))
@@ -122,7 +122,7 @@ pub fn register_sequence(
     first: i64,
     block_size: u32,
 ) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "INSERT INTO shardman.managed_sequence (sequence_id, rel, first_value, block_size)
          VALUES ($1, $2, $3, $4)
          ON CONFLICT (rel) DO UPDATE SET sequence_id = excluded.sequence_id,
@@ -130,9 +130,9 @@ pub fn register_sequence(
         &[(id.0 as i64).into(), rel.into(), first.into(), (block_size as i32).into()],
     )?;
     // PostgreSQL's own cache would keep values of a block that is over.
-    queries::write(
-        "UPDATE pg_catalog.pg_sequence SET seqcache = 1
-         WHERE seqrelid OPERATOR(pg_catalog.=) $1 AND seqcache OPERATOR(pg_catalog.<>) 1",
+    queries::write_pinned(
+        "UPDATE pg_sequence SET seqcache = 1
+         WHERE seqrelid = $1 AND seqcache <> 1",
         &[rel.into()],
     )?;
     // Plans that call only PostgreSQL's own `nextval()` for it are now invalid.
@@ -142,10 +142,7 @@ pub fn register_sequence(
 
 /// Removes the entry of a sequence that stays as one of this node.
 pub fn unregister_sequence(rel: pg_sys::Oid) -> Result<(), Report> {
-    queries::write(
-        "DELETE FROM shardman.managed_sequence WHERE rel OPERATOR(pg_catalog.=) $1",
-        &[rel.into()],
-    )?;
+    queries::write_pinned("DELETE FROM shardman.managed_sequence WHERE rel = $1", &[rel.into()])?;
     note_changed_tables()
 }
 
@@ -167,21 +164,21 @@ pub fn restart_sequence(
 
 /// The sequence of this node whose current generation is `id`.
 pub fn sequence_with_id(id: SequenceId) -> Result<Option<pg_sys::Oid>, Report> {
-    queries::look_up::<pg_sys::Oid>(
-        "SELECT rel FROM shardman.managed_sequence WHERE sequence_id OPERATOR(pg_catalog.=) $1",
+    queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT rel FROM shardman.managed_sequence WHERE sequence_id = $1",
         &[(id.0 as i64).into()],
     )
 }
 
 /// Removes the entries of dropped sequences, and returns their generations.
 pub fn forget_dropped_sequences() -> Result<Vec<SequenceId>, Report> {
-    let gone = queries::look_up::<Vec<i64>>(
+    let gone = queries::look_up_pinned::<Vec<i64>>(
         "WITH gone AS (
              DELETE FROM shardman.managed_sequence AS m
-             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_sequence AS s
-                               WHERE s.seqrelid OPERATOR(pg_catalog.=) m.rel)
+             WHERE NOT EXISTS (SELECT FROM pg_sequence AS s
+                               WHERE s.seqrelid = m.rel)
              RETURNING sequence_id)
-         SELECT pg_catalog.array_agg(sequence_id) FROM gone",
+         SELECT array_agg(sequence_id) FROM gone",
         &[],
     )?;
     let Some(gone) = gone else { return Ok(Vec::new()) };

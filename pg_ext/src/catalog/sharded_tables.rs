@@ -22,13 +22,13 @@ pub fn next_table_id() -> Result<TableId, Report> {
 
 /// The last table id given, for a node that joins.
 pub fn last_table_id() -> Result<TableId, Report> {
-    let last = queries::look_up::<i64>("SELECT last_table_id FROM shardman.ddl_state", &[])?;
+    let last = queries::look_up_pinned::<i64>("SELECT last_table_id FROM shardman.ddl_state", &[])?;
     Ok(TableId(last.required("the row of shardman.ddl_state")? as u64))
 }
 
 /// Records that table ids up to `last` have been assigned.
 pub fn note_table_id(last: TableId) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "UPDATE shardman.ddl_state SET last_table_id = GREATEST(last_table_id, $1)",
         &[(last.0 as i64).into()],
     )
@@ -40,9 +40,9 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
     let number = |id: TableId| id.0 as i64;
     let placement: Vec<i32> = definition.placement.iter().map(|node| node.0 as i32).collect();
     note_table_id(definition.table_id)?;
-    queries::write(
+    queries::write_pinned(
         "INSERT INTO shardman.sharded_table (table_id, rel, num_parts, distribution_columns, group_id, leaf_options)
-         VALUES ($1, $2, $3, $4::pg_catalog.name[], $5, $6)",
+         VALUES ($1, $2, $3, $4::name[], $5, $6)",
         &[
             number(definition.table_id).into(),
             rel.into(),
@@ -53,18 +53,18 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
         ],
     )?;
     if !definition.bounds.is_empty() {
-        queries::write(
-            "UPDATE shardman.sharded_table SET bounds = $2::pg_catalog.jsonb WHERE rel OPERATOR(pg_catalog.=) $1",
+        queries::write_pinned(
+            "UPDATE shardman.sharded_table SET bounds = $2::jsonb WHERE rel = $1",
             &[rel.into(), serde_json::json!(definition.bounds).to_string().into()],
         )?;
     }
     let group = [DatumWithOid::from(number(definition.group_id)), placement.into()];
     // Every table of the group carries it: on a node that joins later the table
     // that founded the group may be gone.
-    queries::write(
+    queries::write_pinned(
         "INSERT INTO shardman.placement (group_id, pnum, node_id)
-         SELECT $1, (p.n - 1)::pg_catalog.int4, p.node_id
-         FROM pg_catalog.unnest($2) WITH ORDINALITY AS p(node_id, n)
+         SELECT $1, (p.n - 1)::int4, p.node_id
+         FROM unnest($2) WITH ORDINALITY AS p(node_id, n)
          ON CONFLICT DO NOTHING",
         &group,
     )?;
@@ -78,7 +78,7 @@ pub fn register_replicated(
     log: Option<TableLog>,
 ) -> Result<(), Report> {
     note_table_id(table)?;
-    queries::write(
+    queries::write_pinned(
         "INSERT INTO shardman.replicated_table (table_id, rel, log_id, shape)
          VALUES ($1, $2, $3, $4)",
         &[
@@ -93,8 +93,8 @@ pub fn register_replicated(
 
 /// Records that a change of the schema gives a table with a log another shape.
 pub fn note_shape(table: TableId, shape: TokenId) -> Result<(), Report> {
-    queries::write(
-        "UPDATE shardman.replicated_table SET shape = $2 WHERE table_id OPERATOR(pg_catalog.=) $1",
+    queries::write_pinned(
+        "UPDATE shardman.replicated_table SET shape = $2 WHERE table_id = $1",
         &[(table.0 as i64).into(), (shape.0 as i64).into()],
     )?;
     invalidate()
@@ -102,18 +102,18 @@ pub fn note_shape(table: TableId, shape: TokenId) -> Result<(), Report> {
 
 /// Removes a table, sharded or replicated, and its group's placement with the group's last table.
 pub fn unregister_table(table: TableId) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "WITH gone AS (
-             DELETE FROM shardman.sharded_table WHERE table_id OPERATOR(pg_catalog.=) $1 RETURNING group_id)
+             DELETE FROM shardman.sharded_table WHERE table_id = $1 RETURNING group_id)
          DELETE FROM shardman.placement AS p USING gone
-         WHERE p.group_id OPERATOR(pg_catalog.=) gone.group_id
+         WHERE p.group_id = gone.group_id
            AND NOT EXISTS (SELECT FROM shardman.sharded_table AS t
-                           WHERE t.group_id OPERATOR(pg_catalog.=) gone.group_id
-                             AND t.table_id OPERATOR(pg_catalog.<>) $1)",
+                           WHERE t.group_id = gone.group_id
+                             AND t.table_id <> $1)",
         &[(table.0 as i64).into()],
     )?;
-    queries::write(
-        "DELETE FROM shardman.replicated_table WHERE table_id OPERATOR(pg_catalog.=) $1",
+    queries::write_pinned(
+        "DELETE FROM shardman.replicated_table WHERE table_id = $1",
         &[(table.0 as i64).into()],
     )?;
     ranges::forget(table)?;
@@ -128,13 +128,13 @@ pub fn note_changed_tables() -> Result<(), Report> {
 
 /// Records in the shard map that a partition has moved to another node.
 pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
-    let moved = queries::look_up::<bool>(
+    let moved = queries::look_up_pinned::<bool>(
         "WITH moved AS (
              UPDATE shardman.placement
-             SET node_id = $4, version = version OPERATOR(pg_catalog.+) 1,
-                 moved_by = pg_catalog.pg_current_xact_id()
-             WHERE group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2
-               AND node_id OPERATOR(pg_catalog.=) $3
+             SET node_id = $4, version = version + 1,
+                 moved_by = pg_current_xact_id()
+             WHERE group_id = $1 AND pnum = $2
+               AND node_id = $3
              RETURNING 1)
          SELECT EXISTS (SELECT FROM moved)",
         &[

@@ -8,9 +8,9 @@ use super::{queries, registry};
 /// The managed tables that store values of some scalar types, at any depth. It opens none of them, which could wait for
 /// a lock.
 pub fn tables_storing(is_wanted: &dyn Fn(pg_sys::Oid) -> bool) -> Result<Vec<pg_sys::Oid>, Report> {
-    let columns = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
+    let columns = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(DISTINCT ARRAY[attrelid, atttypid]) FROM pg_attribute
+         WHERE attrelid = ANY ($1) AND attnum > 0 AND NOT attisdropped",
         &[registry()?.relations().into()],
     )?;
     let columns = columns.iter().flat_map(|pairs| pairs.as_chunks().0);

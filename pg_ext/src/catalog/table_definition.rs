@@ -119,10 +119,10 @@ pub fn definition_of_replicated(table: ReplicatedTable) -> Result<TableDefinitio
 
 /// The quoted name of the index that CLUSTER takes.
 fn clustered_index(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
-    queries::look_up(
-        "SELECT pg_catalog.quote_ident(c.relname)
-         FROM pg_catalog.pg_index AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
-         WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisclustered",
+    queries::look_up_pinned(
+        "SELECT quote_ident(c.relname)
+         FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid
+         WHERE i.indrelid = $1 AND i.indisclustered",
         &[rel.into()],
     )
 }

@@ -24,30 +24,30 @@ const SOURCE: &str = "
 /// a view or a table with row security. `$2` is the first OID of users' objects.
 const MAY_CALL: &str = "
     SELECT EXISTS (
-        SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_language AS l ON l.oid OPERATOR(pg_catalog.=) p.prolang
-        WHERE p.oid OPERATOR(pg_catalog.>=) $2 AND p.provolatile OPERATOR(pg_catalog.<>) 'i'
-          AND l.lanname OPERATOR(pg_catalog.<>) ALL ('{c,internal}')
-          AND p.pronamespace OPERATOR(pg_catalog.<>) coalesce(pg_catalog.to_regnamespace('shardman')::pg_catalog.oid, 0::pg_catalog.oid)
-          AND (p.proname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[]) OR EXISTS (
-              SELECT FROM pg_catalog.pg_depend AS d
-              WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_proc'::pg_catalog.regclass
-                AND d.refobjid OPERATOR(pg_catalog.=) p.oid
-                AND (d.classid OPERATOR(pg_catalog.=) ANY ('{pg_catalog.pg_operator, pg_catalog.pg_cast}'::pg_catalog.regclass[])
-                     OR d.classid OPERATOR(pg_catalog.=) ANY ('{pg_catalog.pg_rewrite, pg_catalog.pg_policy}'::pg_catalog.regclass[]) AND EXISTS (
-                         SELECT FROM pg_catalog.pg_class AS named
-                         WHERE named.relname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[]) AND named.oid OPERATOR(pg_catalog.>=) $2
+        SELECT FROM pg_proc AS p JOIN pg_language AS l ON l.oid = p.prolang
+        WHERE p.oid >= $2 AND p.provolatile <> 'i'
+          AND l.lanname <> ALL ('{c,internal}')
+          AND p.pronamespace <> coalesce(to_regnamespace('shardman')::oid, 0::oid)
+          AND (p.proname = ANY ($1::name[]) OR EXISTS (
+              SELECT FROM pg_depend AS d
+              WHERE d.refclassid = 'pg_proc'::regclass
+                AND d.refobjid = p.oid
+                AND (d.classid = ANY ('{pg_operator, pg_cast}'::regclass[])
+                     OR d.classid = ANY ('{pg_rewrite, pg_policy}'::regclass[]) AND EXISTS (
+                         SELECT FROM pg_class AS named
+                         WHERE named.relname = ANY ($1::name[]) AND named.oid >= $2
                            AND (named.relhasrules OR named.relrowsecurity))
-                     OR d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_proc'::pg_catalog.regclass AND EXISTS (
-                         SELECT FROM pg_catalog.pg_proc AS caller
-                         WHERE caller.oid OPERATOR(pg_catalog.=) d.objid
-                           AND caller.proname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[]))))))";
+                     OR d.classid = 'pg_proc'::regclass AND EXISTS (
+                         SELECT FROM pg_proc AS caller
+                         WHERE caller.oid = d.objid
+                           AND caller.proname = ANY ($1::name[]))))))";
 
 /// Whether one of the names `$1` is that of a user's table or view.
 const NAMES_TABLE: &str = "
     SELECT EXISTS (
-        SELECT FROM pg_catalog.pg_class
-        WHERE relname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[]) AND oid OPERATOR(pg_catalog.>=) $2
-          AND relkind OPERATOR(pg_catalog.=) ANY ('{r,p,f,v}'))";
+        SELECT FROM pg_class
+        WHERE relname = ANY ($1::name[]) AND oid >= $2
+          AND relkind = ANY ('{r,p,f,v}'))";
 
 /// What a function may do, at most.
 pub fn reading_of(function: pg_sys::Oid) -> Result<Reading, Report> {
@@ -58,7 +58,9 @@ pub fn reading_of(function: pg_sys::Oid) -> Result<Reading, Report> {
     let first_of_users = pg_sys::Oid::from(pg_sys::FirstNormalObjectId);
     let holds = |query| {
         let arguments = [names.clone().into(), first_of_users.into()];
-        Ok::<_, Report>(!names.is_empty() && queries::look_up(query, &arguments)? != Some(false))
+        Ok::<_, Report>(
+            !names.is_empty() && queries::look_up_pinned(query, &arguments)? != Some(false),
+        )
     };
     if holds(MAY_CALL)? {
         return Ok(Reading::Unknown);

@@ -74,13 +74,13 @@ pub fn apply(names: Option<&[String]>, is_deferred: bool) -> Result<(), Report> 
 /// Sets those constraints that have the names: of sharded tables, of which the keys of local partitions are parts; of
 /// local partitions, whose foreign keys stand alone; and of replicated tables.
 fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
-    let present = queries::look_up::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(DISTINCT pg_catalog.format('%I.%I', n.nspname, k.conname))
-         FROM pg_catalog.pg_constraint AS k
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) k.connamespace
-         WHERE k.condeferrable AND k.conname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($1)
-           AND (n.nspname OPERATOR(pg_catalog.=) 'shardman_data'
-                OR k.conrelid OPERATOR(pg_catalog.=) ANY (
+    let present = queries::look_up_pinned::<Vec<String>>(
+        "SELECT array_agg(DISTINCT format('%I.%I', n.nspname, k.conname))
+         FROM pg_constraint AS k
+              JOIN pg_namespace AS n ON n.oid = k.connamespace
+         WHERE k.condeferrable AND k.conname::text = ANY ($1)
+           AND (n.nspname = 'shardman_data'
+                OR k.conrelid = ANY (
                     SELECT rel FROM shardman.sharded_table
                     UNION ALL SELECT rel FROM shardman.replicated_table))",
         &[names.to_vec().into()],
@@ -92,10 +92,10 @@ fn set_named(names: &[String], is_deferred: bool) -> Result<(), Report> {
 
 /// Whether there is a constraint that can be deferred and that other nodes check, too.
 fn has_deferrable() -> Result<bool, Report> {
-    let found = queries::look_up::<bool>(
+    let found = queries::look_up_pinned::<bool>(
         "SELECT EXISTS (
-             SELECT FROM pg_catalog.pg_constraint
-             WHERE condeferrable AND conrelid OPERATOR(pg_catalog.=) ANY (
+             SELECT FROM pg_constraint
+             WHERE condeferrable AND conrelid = ANY (
                  SELECT rel FROM shardman.sharded_table
                  UNION ALL SELECT rel FROM shardman.replicated_table WHERE log_id IS NULL))",
         &[],

@@ -10,7 +10,7 @@ use fdw::session::{Call, Everywhere};
 use pg::compat::raw;
 use pg::relation::printed_name;
 use pg::txn_local::{InTransaction, TxnLocal};
-use pg::{Report, locks, session, warn};
+use pg::{Report, locks, query, session, warn};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, database, registry, tables_storing};
@@ -63,8 +63,8 @@ pub fn after_large_object(new: pg_sys::Oid) -> Result<(), Report> {
 /// A sharded or replicated table with a column for OIDs, if `new` is this node's first large object.
 fn table_exposed_by(new: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let has_others = Spi::get_one_with_args(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_largeobject_metadata WHERE oid OPERATOR(pg_catalog.<>) $1)",
+    let has_others = query::get_one(
+        "SELECT EXISTS (SELECT FROM pg_largeobject_metadata WHERE oid <> $1)",
         &[new.into()],
     )?;
     if has_others == Some(true) {

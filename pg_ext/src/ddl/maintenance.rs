@@ -14,7 +14,7 @@ use pg::json::to_json;
 use pg::lists::{cells, list_of};
 use pg::relation::{qualified_name, relation_of, table_of_index};
 use pg::strings::text_of;
-use pg::{OrRaise, Report, compat, session};
+use pg::{OrRaise, Report, compat, query, session};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -525,11 +525,11 @@ fn leaves_of(
         let leaf = LeafName::parse(name);
         leaf.and_then(|leaf| placement.get(usize::from(leaf.partition.0))) == Some(&node)
     };
-    let names = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(c.relname::pg_catalog.text ORDER BY c.relname)
-         FROM pg_catalog.pg_inherits AS i
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
-         WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
+    let names = query::get_one::<Vec<String>>(
+        "SELECT array_agg(c.relname::text ORDER BY c.relname)
+         FROM pg_inherits AS i
+              JOIN pg_class AS c ON c.oid = i.inhrelid
+         WHERE i.inhparent = $1",
         &[table.rel.into()],
     )?;
     Ok(names.unwrap_or_default().into_iter().filter(is_there).collect())

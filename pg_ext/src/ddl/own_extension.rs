@@ -3,7 +3,7 @@
 use pg::lists::cells;
 use pg::relation::printed_name;
 use pg::strings::text_of;
-use pg::{Report, locks, session};
+use pg::{Report, locks, query, session};
 use pgrx::prelude::*;
 
 use super::common::step::Step;
@@ -68,12 +68,13 @@ fn lock_catalogs() -> Result<(), Report> {
     const MODE: u32 = pg_sys::AccessExclusiveLock;
     let mut relations = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        let found = Spi::get_one::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(d.objid)
-             FROM pg_catalog.pg_depend AS d JOIN pg_catalog.pg_extension AS e ON e.oid OPERATOR(pg_catalog.=) d.refobjid
-             WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_extension'::pg_catalog.regclass
-               AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-               AND d.deptype OPERATOR(pg_catalog.=) 'e' AND e.extname OPERATOR(pg_catalog.=) 'shardman'",
+        let found = query::get_one::<Vec<pg_sys::Oid>>(
+            "SELECT array_agg(d.objid)
+             FROM pg_depend AS d JOIN pg_extension AS e ON e.oid = d.refobjid
+             WHERE d.refclassid = 'pg_extension'::regclass
+               AND d.classid = 'pg_class'::regclass
+               AND d.deptype = 'e' AND e.extname = 'shardman'",
+            &[],
         )?;
         found.unwrap_or_default()
     };

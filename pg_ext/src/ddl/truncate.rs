@@ -164,15 +164,15 @@ unsafe fn emptied_by(statement: &pg_sys::TruncateStmt) -> Result<Vec<pg_sys::Oid
             .unzip()
     };
     let is_cascade = statement.behavior == pg_sys::DropBehavior::DROP_CASCADE;
-    let found = queries::look_up::<Vec<pg_sys::Oid>>(
+    let found = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "WITH RECURSIVE emptied(rel, with_children) AS (
-             SELECT pg_catalog.unnest($1), pg_catalog.unnest($2)
+             SELECT unnest($1), unnest($2)
              UNION
              SELECT n.* FROM emptied AS e, LATERAL (
-                 SELECT inhrelid, true FROM pg_catalog.pg_inherits WHERE e.with_children AND inhparent OPERATOR(pg_catalog.=) e.rel
+                 SELECT inhrelid, true FROM pg_inherits WHERE e.with_children AND inhparent = e.rel
                  UNION ALL
-                 SELECT conrelid, false FROM pg_catalog.pg_constraint WHERE $3 AND confrelid OPERATOR(pg_catalog.=) e.rel) AS n)
-         SELECT pg_catalog.array_agg(DISTINCT rel) FROM emptied",
+                 SELECT conrelid, false FROM pg_constraint WHERE $3 AND confrelid = e.rel) AS n)
+         SELECT array_agg(DISTINCT rel) FROM emptied",
         &[tables.into(), with_children.into(), is_cascade.into()],
     )?;
     Ok(found.into_iter().flatten().filter(|rel| !is_leaf_schema(*rel)).collect())

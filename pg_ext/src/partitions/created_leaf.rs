@@ -60,11 +60,11 @@ impl CreatedLeaf {
 fn keep_unvalidated(leaf: pg_sys::Oid) -> Result<(), Report> {
     // The parent's constraint may be newer than the transaction's snapshot.
     let _latest = LatestHere::begin();
-    queries::write(
-        "UPDATE pg_catalog.pg_constraint AS own SET convalidated = false
-         FROM pg_catalog.pg_inherits AS i JOIN pg_catalog.pg_constraint AS k ON k.conrelid OPERATOR(pg_catalog.=) i.inhparent
-         WHERE i.inhrelid OPERATOR(pg_catalog.=) $1 AND own.conrelid OPERATOR(pg_catalog.=) $1
-           AND own.conname OPERATOR(pg_catalog.=) k.conname AND k.contype OPERATOR(pg_catalog.=) ANY ('{c,n}')
+    queries::write_pinned(
+        "UPDATE pg_constraint AS own SET convalidated = false
+         FROM pg_inherits AS i JOIN pg_constraint AS k ON k.conrelid = i.inhparent
+         WHERE i.inhrelid = $1 AND own.conrelid = $1
+           AND own.conname = k.conname AND k.contype = ANY ('{c,n}')
            AND own.convalidated AND NOT k.convalidated",
         &[leaf.into()],
     )?;

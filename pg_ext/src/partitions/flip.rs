@@ -25,19 +25,19 @@ impl Flip {
     /// Makes the unique indexes plain and hides the foreign keys. The caller has locked others out of the parent.
     pub fn over(parent: pg_sys::Oid) -> Result<Self, Report> {
         let unique = query_oids(
-            "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
-             WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisunique",
+            "SELECT array_agg(indexrelid) FROM pg_index
+             WHERE indrelid = $1 AND indisunique",
             parent,
         )?;
         let primary = query_oids(
-            "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
-             WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary",
+            "SELECT array_agg(indexrelid) FROM pg_index
+             WHERE indrelid = $1 AND indisprimary",
             parent,
         )?;
         if !unique.is_empty() {
-            queries::write(
-                "UPDATE pg_catalog.pg_index SET indisunique = false, indisprimary = false
-                 WHERE indexrelid OPERATOR(pg_catalog.=) ANY ($1)",
+            queries::write_pinned(
+                "UPDATE pg_index SET indisunique = false, indisprimary = false
+                 WHERE indexrelid = ANY ($1)",
                 &[unique.clone().into()],
             )?;
         }
@@ -57,25 +57,25 @@ impl Flip {
         if self.unique.is_empty() {
             return Ok(());
         }
-        queries::write(
-            "UPDATE pg_catalog.pg_index
-             SET indisunique = true, indisprimary = indexrelid OPERATOR(pg_catalog.=) ANY ($2)
-             WHERE indexrelid OPERATOR(pg_catalog.=) ANY ($1)",
+        queries::write_pinned(
+            "UPDATE pg_index
+             SET indisunique = true, indisprimary = indexrelid = ANY ($2)
+             WHERE indexrelid = ANY ($1)",
             &[self.unique.into(), self.primary.into()],
         )
     }
 }
 
 fn query_oids(query: &'static str, parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    Ok(queries::look_up(query, &[parent.into()])?.unwrap_or_default())
+    Ok(queries::look_up_pinned(query, &[parent.into()])?.unwrap_or_default())
 }
 
 /// The foreign keys from and to the parent.
 fn foreign_keys_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     query_oids(
-        "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_constraint
-         WHERE contype OPERATOR(pg_catalog.=) 'f'
-           AND (conrelid OPERATOR(pg_catalog.=) $1 OR confrelid OPERATOR(pg_catalog.=) $1)",
+        "SELECT array_agg(oid) FROM pg_constraint
+         WHERE contype = 'f'
+           AND (conrelid = $1 OR confrelid = $1)",
         parent,
     )
 }
@@ -84,9 +84,9 @@ fn set_kind(parent: pg_sys::Oid, constraints: &[pg_sys::Oid], kind: &str) -> Res
     if constraints.is_empty() {
         return Ok(());
     }
-    queries::write(
-        "UPDATE pg_catalog.pg_constraint SET contype = $2::pg_catalog.\"char\"
-         WHERE oid OPERATOR(pg_catalog.=) ANY ($1)",
+    queries::write_pinned(
+        "UPDATE pg_constraint SET contype = $2::\"char\"
+         WHERE oid = ANY ($1)",
         &[constraints.to_vec().into(), kind.into()],
     )?;
     // A row that was no foreign key before invalidates nothing by itself.

@@ -5,6 +5,7 @@
 //! back, all in one transaction. Not for statements that must reach those leaves
 //! too (ADD COLUMN and the like).
 
+use pg::query::{self, Access, Query};
 use pg::{Report, locks};
 use pgrx::prelude::*;
 
@@ -32,18 +33,15 @@ impl Hidden {
     fn hide_kinds(parent: pg_sys::Oid, kinds: &str) -> Result<Self, Report> {
         locks::lock_relation(parent, pg_sys::AccessExclusiveLock);
         let _acting = ActingAs::owner_of_the_catalogs();
-        let leaves = Spi::connect_mut(|client| -> Result<Vec<pg_sys::Oid>, Report> {
-            let hidden = client.update(
-                "DELETE FROM pg_catalog.pg_inherits AS i USING pg_catalog.pg_class AS c
-                 WHERE i.inhparent OPERATOR(pg_catalog.=) $1
-                   AND c.oid OPERATOR(pg_catalog.=) i.inhrelid
-                   AND pg_catalog.strpos($2, c.relkind::pg_catalog.text) OPERATOR(pg_catalog.>) 0
-                 RETURNING i.inhrelid",
-                None,
-                &[parent.into(), kinds.into()],
-            )?;
-            let leaves = hidden.map(|row| row.get::<pg_sys::Oid>(1));
-            Ok(leaves.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
+        let leaves = Query::Pinned(
+            "DELETE FROM pg_inherits AS i USING pg_class AS c
+             WHERE i.inhparent = $1
+               AND c.oid = i.inhrelid
+               AND strpos($2, c.relkind::text) > 0
+             RETURNING i.inhrelid",
+        )
+        .run(Access::Write, &[parent.into(), kinds.into()], |rows| {
+            rows.typed().collect::<Result<Vec<pg_sys::Oid>, _>>()
         })?;
         refresh_relation(parent);
         Ok(Hidden { parent, leaves })
@@ -52,11 +50,11 @@ impl Hidden {
     /// Keeps the defaults of hidden leaves, which are about to be dropped, from blocking the drop of a column's
     /// sequence.
     pub fn release_defaults(&self) -> Result<(), Report> {
-        queries::write(
-            "DELETE FROM pg_catalog.pg_depend AS d USING pg_catalog.pg_attrdef AS a
-             WHERE a.adrelid OPERATOR(pg_catalog.=) ANY ($1) AND d.objid OPERATOR(pg_catalog.=) a.oid
-               AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_attrdef'::pg_catalog.regclass
-               AND d.refobjid OPERATOR(pg_catalog.<>) a.adrelid",
+        queries::write_pinned(
+            "DELETE FROM pg_depend AS d USING pg_attrdef AS a
+             WHERE a.adrelid = ANY ($1) AND d.objid = a.oid
+               AND d.classid = 'pg_attrdef'::regclass
+               AND d.refobjid <> a.adrelid",
             &[self.leaves.clone().into()],
         )
     }
@@ -64,11 +62,11 @@ impl Hidden {
     /// Drops the hidden leaves, after [`Hidden::show`].
     pub fn drop_leaves(&self) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
-        let names = Spi::get_one_with_args::<String>(
-            "SELECT pg_catalog.string_agg(pg_catalog.format('%I.%I', n.nspname, c.relname), ', ')
-             FROM pg_catalog.pg_class AS c
-                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-             WHERE c.oid OPERATOR(pg_catalog.=) ANY ($1)",
+        let names = query::get_one::<String>(
+            "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ')
+             FROM pg_class AS c
+                  JOIN pg_namespace AS n ON n.oid = c.relnamespace
+             WHERE c.oid = ANY ($1)",
             &[self.leaves.clone().into()],
         )?;
         match names {
@@ -80,9 +78,9 @@ impl Hidden {
     /// Makes the hidden leaves partitions of their parent again.
     pub fn show(&self) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::run_with_args(
-            "INSERT INTO pg_catalog.pg_inherits (inhrelid, inhparent, inhseqno, inhdetachpending)
-             SELECT leaf, $1, 1, false FROM pg_catalog.unnest($2) AS leaf",
+        query::update(
+            "INSERT INTO pg_inherits (inhrelid, inhparent, inhseqno, inhdetachpending)
+             SELECT leaf, $1, 1, false FROM unnest($2) AS leaf",
             &[self.parent.into(), self.leaves.clone().into()],
         )?;
         refresh_relation(self.parent);

@@ -5,8 +5,8 @@ use cluster::rebalance::Relocation;
 use cluster::sharding::{LeafName, SecondLevel};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::relation::{printed_name, qualified_name};
-use pg::rows::{self, Required};
-use pg::{Report, locks, syscache};
+use pg::rows::Required;
+use pg::{Report, locks, query, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::relation::no_such_table;
@@ -127,11 +127,11 @@ fn find_child(
     partition: PartitionNumber,
 ) -> Result<(pg_sys::Oid, String), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = rows::select::<(pg_sys::Oid, String)>(
-        "SELECT c.oid, c.relname::pg_catalog.text
-             FROM pg_catalog.pg_inherits AS i
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
-             WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
+    let found = query::select::<(pg_sys::Oid, String)>(
+        "SELECT c.oid, c.relname::text
+             FROM pg_inherits AS i
+                  JOIN pg_class AS c ON c.oid = i.inhrelid
+             WHERE i.inhparent = $1",
         &[parent.into()],
     )?;
     let is_it = |name: &str| LeafName::parse(name).is_some_and(|leaf| leaf.partition == partition);
@@ -146,8 +146,8 @@ fn find_child(
 /// The owner of a relation.
 pub fn owner_of(rel: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let owner = Spi::get_one_with_args::<pg_sys::Oid>(
-        "SELECT relowner FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
+    let owner = query::get_one::<pg_sys::Oid>(
+        "SELECT relowner FROM pg_class WHERE oid = $1",
         &[rel.into()],
     )?;
     owner.required("the owner of a relation")

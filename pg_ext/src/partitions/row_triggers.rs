@@ -1,7 +1,7 @@
 //! Attaching a remote partition without the parent's row triggers: a copy on it would fire on the coordinator as well
 //! as where the row is, and foreign tables cannot have constraint triggers.
 
-use pg::Report;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
@@ -19,10 +19,10 @@ impl RowTriggers {
     /// Keeps PostgreSQL from cloning the row triggers. The caller has locked others out of the parent.
     pub fn hide(parent: pg_sys::Oid) -> Result<Self, Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
-        let triggers = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_trigger
-             WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND NOT tgisinternal
-               AND (tgtype OPERATOR(pg_catalog.&) 1::pg_catalog.int2) OPERATOR(pg_catalog.=) 1::pg_catalog.int2",
+        let triggers = query::get_one::<Vec<pg_sys::Oid>>(
+            "SELECT array_agg(oid) FROM pg_trigger
+             WHERE tgrelid = $1 AND NOT tgisinternal
+               AND (tgtype & 1::int2) = 1::int2",
             &[parent.into()],
         )?;
         let hidden = RowTriggers { parent, triggers: triggers.unwrap_or_default() };

@@ -6,7 +6,7 @@ use cluster::ddl::NodeCommand;
 use cluster::sharding::StorageParameter;
 use pg::lists::cells;
 use pg::relation::relation_of;
-use pg::{Report, compat, syscache};
+use pg::{Report, compat, query, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -118,12 +118,12 @@ pub fn apply(table: TableId, set: &[String], reset: &[String]) -> Result<(), Rep
     let _own_work = OwnWork::begin();
     // Reading and writing reloptions evaluates nothing of the user's.
     let _acting = ActingAs::owner_of_the_catalogs();
-    let leaves = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(pg_catalog.format('%I.%I', n.nspname, c.relname))
-         FROM pg_catalog.pg_partition_tree($1) AS t
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-         WHERE c.relkind OPERATOR(pg_catalog.=) 'r'",
+    let leaves = query::get_one::<Vec<String>>(
+        "SELECT array_agg(format('%I.%I', n.nspname, c.relname))
+         FROM pg_partition_tree($1) AS t
+              JOIN pg_class AS c ON c.oid = t.relid
+              JOIN pg_namespace AS n ON n.oid = c.relnamespace
+         WHERE c.relkind = 'r'",
         &[table.rel.into()],
     )?;
     for leaf in leaves.unwrap_or_default() {
@@ -136,9 +136,9 @@ pub fn apply(table: TableId, set: &[String], reset: &[String]) -> Result<(), Rep
     let gone: Vec<_> = set.iter().chain(reset).map(|option| name_of(option)).collect();
     let kept = table.leaf_options.iter().filter(|option| !gone.contains(&name_of(option)));
     let options: Vec<String> = kept.chain(set).cloned().collect();
-    Spi::run_with_args(
+    query::update(
         "UPDATE shardman.sharded_table SET leaf_options = $2
-         WHERE table_id OPERATOR(pg_catalog.=) $1",
+         WHERE table_id = $1",
         &[(table.table_id.0 as i64).into(), options.into()],
     )?;
     note_changed_tables()

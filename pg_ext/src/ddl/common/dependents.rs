@@ -28,20 +28,20 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
             locks::lock_relation(sequence, pg_sys::ShareRowExclusiveLock);
         }
     }
-    queries::write(
+    queries::write_pinned(
         "WITH rules AS (
-             SELECT ev_class FROM pg_catalog.pg_rewrite WHERE oid OPERATOR(pg_catalog.=) ANY (
-                 SELECT objid FROM pg_catalog.pg_depend
-                 WHERE classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
-                   AND refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-                   AND refobjid OPERATOR(pg_catalog.=) ANY ($1))
+             SELECT ev_class FROM pg_rewrite WHERE oid = ANY (
+                 SELECT objid FROM pg_depend
+                 WHERE classid = 'pg_rewrite'::regclass
+                   AND refclassid = 'pg_class'::regclass
+                   AND refobjid = ANY ($1))
              FOR SHARE),
          relations AS (
-             SELECT FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) ANY (ARRAY(
-                 SELECT pg_catalog.unnest($1) UNION ALL TABLE rules
-                 UNION ALL SELECT shardman.owned_sequences(rel) FROM pg_catalog.unnest($1) AS rel))
+             SELECT FROM pg_class WHERE oid = ANY (ARRAY(
+                 SELECT unnest($1) UNION ALL TABLE rules
+                 UNION ALL SELECT shardman.owned_sequences(rel) FROM unnest($1) AS rel))
              FOR SHARE),
-         columns AS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid OPERATOR(pg_catalog.=) ANY ($1) FOR SHARE)
+         columns AS (SELECT FROM pg_attribute WHERE attrelid = ANY ($1) FOR SHARE)
          TABLE relations UNION ALL TABLE columns",
         &[rels.to_vec().into()],
     )?;
@@ -52,9 +52,9 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
 /// Waits for, and then blocks, changes of privileges on a schema or its functions, and new relations in it.
 pub fn hold_schema(schema: pg_sys::Oid) -> Result<(), Report> {
     locks::lock_object(pg_sys::NamespaceRelationId, schema, pg_sys::AccessExclusiveLock);
-    queries::write(
-        "WITH itself AS (SELECT FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1 FOR SHARE),
-         functions AS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace OPERATOR(pg_catalog.=) $1 FOR SHARE)
+    queries::write_pinned(
+        "WITH itself AS (SELECT FROM pg_namespace WHERE oid = $1 FOR SHARE),
+         functions AS (SELECT FROM pg_proc WHERE pronamespace = $1 FOR SHARE)
          TABLE itself UNION ALL TABLE functions",
         &[schema.into()],
     )?;
@@ -128,12 +128,12 @@ pub fn check_on_other_nodes(block: &str, rels: &[pg_sys::Oid]) -> Result<(), Rep
 }
 
 fn views_that_read(rels: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {
-    let views = queries::look_up(
-        "SELECT pg_catalog.array_agg(DISTINCT r.ev_class)
-         FROM pg_catalog.pg_depend AS d JOIN pg_catalog.pg_rewrite AS r ON r.oid OPERATOR(pg_catalog.=) d.objid
-         WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
-           AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-           AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)",
+    let views = queries::look_up_pinned(
+        "SELECT array_agg(DISTINCT r.ev_class)
+         FROM pg_depend AS d JOIN pg_rewrite AS r ON r.oid = d.objid
+         WHERE d.classid = 'pg_rewrite'::regclass
+           AND d.refclassid = 'pg_class'::regclass
+           AND d.refobjid = ANY ($1)",
         &[rels.into()],
     )?;
     Ok(views.unwrap_or_default())
@@ -141,14 +141,14 @@ fn views_that_read(rels: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {
 
 /// Warns if a column may hold the OID of a table that is about to be rebuilt. No dependency records such values.
 pub fn warn_of_stored_oids(rel: pg_sys::Oid) -> Result<(), Report> {
-    let column = queries::look_up::<String>(
-        "SELECT pg_catalog.min(pg_catalog.format('%I of table %I.%I', a.attname, n.nspname, c.relname))
-         FROM pg_catalog.pg_attribute AS a
-              JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) a.atttypid
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.attrelid
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-         WHERE 'pg_catalog.regclass'::pg_catalog.regtype OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typbasetype, t.typelem])
-           AND c.relkind OPERATOR(pg_catalog.=) ANY ('{r,p}') AND n.nspname OPERATOR(pg_catalog.!~) '^(pg_|shardman(_|$))'",
+    let column = queries::look_up_pinned::<String>(
+        "SELECT min(format('%I of table %I.%I', a.attname, n.nspname, c.relname))
+         FROM pg_attribute AS a
+              JOIN pg_type AS t ON t.oid = a.atttypid
+              JOIN pg_class AS c ON c.oid = a.attrelid
+              JOIN pg_namespace AS n ON n.oid = c.relnamespace
+         WHERE 'regclass'::regtype = ANY (ARRAY[t.oid, t.typbasetype, t.typelem])
+           AND c.relkind = ANY ('{r,p}') AND n.nspname !~ '^(pg_|shardman(_|$))'",
         &[],
     )?;
     if let Some(column) = column {
@@ -218,11 +218,11 @@ pub fn referencing(rels: Vec<pg_sys::Oid>) -> Result<Vec<Referencing>, Report> {
 
 /// Refuses to convert a table that a subscription writes.
 pub fn refuse_subscribed(rel: pg_sys::Oid) -> Result<(), Report> {
-    let subscription = queries::look_up::<String>(
-        "SELECT pg_catalog.min(s.subname::pg_catalog.text)
-         FROM pg_catalog.pg_subscription_rel AS r
-              JOIN pg_catalog.pg_subscription AS s ON s.oid OPERATOR(pg_catalog.=) r.srsubid
-         WHERE r.srrelid OPERATOR(pg_catalog.=) $1",
+    let subscription = queries::look_up_pinned::<String>(
+        "SELECT min(s.subname::text)
+         FROM pg_subscription_rel AS r
+              JOIN pg_subscription AS s ON s.oid = r.srsubid
+         WHERE r.srrelid = $1",
         &[rel.into()],
     )?;
     let Some(subscription) = subscription else { return Ok(()) };

@@ -37,12 +37,12 @@ pub fn find_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
     if find_catalog(c"distributed_schema").is_none() {
         return Ok(None);
     }
-    let found = queries::look_up::<Vec<i64>>(
+    let found = queries::look_up_pinned::<Vec<i64>>(
         "SELECT ARRAY[s.group_id, coalesce(p.node_id, s.node_id)]
          FROM shardman.distributed_schema AS s
-              JOIN pg_catalog.pg_namespace AS n ON n.nspname OPERATOR(pg_catalog.=) s.schema
-              LEFT JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) s.group_id
-         WHERE n.oid OPERATOR(pg_catalog.=) $1",
+              JOIN pg_namespace AS n ON n.nspname = s.schema
+              LEFT JOIN shardman.placement AS p ON p.group_id = s.group_id
+         WHERE n.oid = $1",
         &[schema.into()],
     )?;
     Ok(found.as_deref().and_then(Home::from_pair))
@@ -88,14 +88,14 @@ pub fn found(schema: pg_sys::Oid, name: &str, node: Option<NodeId>) -> Result<()
 
 /// The home of a schema's sharded tables with one partition, if they are colocated, as after restoring a dump.
 fn present_home(schema: pg_sys::Oid) -> Result<Option<Home>, Report> {
-    let found = queries::look_up::<Vec<i64>>(
-        "SELECT ARRAY[pg_catalog.min(t.group_id), pg_catalog.min(p.node_id)]
+    let found = queries::look_up_pinned::<Vec<i64>>(
+        "SELECT ARRAY[min(t.group_id), min(p.node_id)]
          FROM shardman.sharded_table AS t
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
-              JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) t.group_id
-         WHERE c.relnamespace OPERATOR(pg_catalog.=) $1 AND t.num_parts OPERATOR(pg_catalog.=) 1
-           AND NOT EXISTS (SELECT FROM shardman.distributed_schema AS s WHERE s.group_id OPERATOR(pg_catalog.=) t.group_id)
-         HAVING pg_catalog.count(DISTINCT t.group_id) OPERATOR(pg_catalog.=) 1",
+              JOIN pg_class AS c ON c.oid = t.rel
+              JOIN shardman.placement AS p ON p.group_id = t.group_id
+         WHERE c.relnamespace = $1 AND t.num_parts = 1
+           AND NOT EXISTS (SELECT FROM shardman.distributed_schema AS s WHERE s.group_id = t.group_id)
+         HAVING count(DISTINCT t.group_id) = 1",
         &[schema.into()],
     )?;
     Ok(found.as_deref().and_then(Home::from_pair))
@@ -136,9 +136,9 @@ pub fn statements_for_joining_node() -> Result<Vec<String>, Report> {
     if find_catalog(c"distributed_schema").is_none() {
         return Ok(Vec::new());
     }
-    let statements = queries::look_up::<Vec<String>>(
+    let statements = queries::look_up_pinned::<Vec<String>>(
         "SELECT ARRAY(
-             SELECT pg_catalog.format('SELECT shardman.note_schema(%L, %s, %s)', s.schema, s.group_id, s.node_id)
+             SELECT format('SELECT shardman.note_schema(%L, %s, %s)', s.schema, s.group_id, s.node_id)
              FROM shardman.distributed_schema AS s
              ORDER BY s.group_id)",
         &[],
@@ -151,9 +151,9 @@ pub fn all() -> Result<Vec<pg_sys::Oid>, Report> {
     if find_catalog(c"distributed_schema").is_none() {
         return Ok(Vec::new());
     }
-    let all = queries::look_up::<Vec<pg_sys::Oid>>(
+    let all = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(SELECT n.oid FROM shardman.distributed_schema AS s
-                           JOIN pg_catalog.pg_namespace AS n ON n.nspname OPERATOR(pg_catalog.=) s.schema)",
+                           JOIN pg_namespace AS n ON n.nspname = s.schema)",
         &[],
     )?;
     all.required("the list of distributed schemas")
@@ -170,10 +170,10 @@ fn choose_home_node(group: TableId) -> Result<NodeId, Report> {
     let registry = registry()?;
     let members = registry.members().iter();
     let nodes = members.filter(|it| it.is_active && !missing.contains(&it.id)).map(|it| it.id);
-    let homes = queries::look_up::<Vec<i32>>(
+    let homes = queries::look_up_pinned::<Vec<i32>>(
         "SELECT ARRAY(
              SELECT coalesce(p.node_id, s.node_id) FROM shardman.distributed_schema AS s
-                  LEFT JOIN shardman.placement AS p ON p.group_id OPERATOR(pg_catalog.=) s.group_id)",
+                  LEFT JOIN shardman.placement AS p ON p.group_id = s.group_id)",
         &[],
     )?;
     let homes = homes.required("the list of distributed schemas")?;

@@ -38,9 +38,9 @@ pub fn is_whole_table(rel: pg_sys::Oid) -> Result<bool, Report> {
 
 /// The numbers of the columns of a partition key; 0 for an expression.
 fn key_of(parent: pg_sys::Oid) -> Result<Vec<i16>, Report> {
-    let key = queries::look_up(
-        "SELECT ARRAY(SELECT pg_catalog.unnest(partattrs::pg_catalog.int2[]))
-         FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
+    let key = queries::look_up_pinned(
+        "SELECT ARRAY(SELECT unnest(partattrs::int2[]))
+         FROM pg_partitioned_table WHERE partrelid = $1",
         &[parent.into()],
     )?;
     Ok(key.unwrap_or_default())
@@ -99,14 +99,14 @@ pub fn possible_columns(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
 }
 
 fn possible_keys(rel: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
-    let columns = queries::look_up::<Vec<i16>>(
+    let columns = queries::look_up_pinned::<Vec<i16>>(
         "SELECT ARRAY(
-             SELECT a.attnum FROM pg_catalog.pg_attribute AS a
-                  LEFT JOIN pg_catalog.pg_index AS i
-                       ON i.indrelid OPERATOR(pg_catalog.=) a.attrelid AND i.indisprimary
-             WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND a.attnum OPERATOR(pg_catalog.>) 0
-               AND NOT a.attisdropped AND a.attgenerated OPERATOR(pg_catalog.=) ''
-             ORDER BY coalesce(a.attnum OPERATOR(pg_catalog.=) i.indkey[0], false) DESC, a.attnum)",
+             SELECT a.attnum FROM pg_attribute AS a
+                  LEFT JOIN pg_index AS i
+                       ON i.indrelid = a.attrelid AND i.indisprimary
+             WHERE a.attrelid = $1 AND a.attnum > 0
+               AND NOT a.attisdropped AND a.attgenerated = ''
+             ORDER BY coalesce(a.attnum = i.indkey[0], false) DESC, a.attnum)",
         &[rel.into()],
     )?;
     let columns = columns.required("the list of columns")?.into_iter();
@@ -138,8 +138,8 @@ impl KeyColumn {
 
 /// Sets the number of partition key columns that PostgreSQL sees.
 fn write_width(parent: pg_sys::Oid, width: i16) -> Result<(), Report> {
-    queries::write(
-        "UPDATE pg_catalog.pg_partitioned_table SET partnatts = $2 WHERE partrelid OPERATOR(pg_catalog.=) $1",
+    queries::write_pinned(
+        "UPDATE pg_partitioned_table SET partnatts = $2 WHERE partrelid = $1",
         &[parent.into(), width.into()],
     )?;
     forget_key(parent)
@@ -151,11 +151,11 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
     let list = |of: fn(&KeyColumn) -> u32| {
         key.iter().map(|column| of(column).to_string()).collect::<Vec<_>>().join(" ")
     };
-    queries::write(
-        "UPDATE pg_catalog.pg_partitioned_table
-         SET partnatts = $2, partattrs = $3::pg_catalog.int2vector,
-             partclass = $4::pg_catalog.oidvector, partcollation = $5::pg_catalog.oidvector
-         WHERE partrelid OPERATOR(pg_catalog.=) $1",
+    queries::write_pinned(
+        "UPDATE pg_partitioned_table
+         SET partnatts = $2, partattrs = $3::int2vector,
+             partclass = $4::oidvector, partcollation = $5::oidvector
+         WHERE partrelid = $1",
         &[
             parent.into(),
             (key.len() as i16).into(),
@@ -166,15 +166,15 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
     )?;
     if key.is_empty() {
         // The key's columns depend on the table, and the table on their operator classes and collations.
-        queries::write(
-            "DELETE FROM pg_catalog.pg_depend
-             WHERE classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-               AND objid OPERATOR(pg_catalog.=) $1
-               AND (objsubid OPERATOR(pg_catalog.>) 0 AND deptype OPERATOR(pg_catalog.=) 'i'
-                    AND refclassid OPERATOR(pg_catalog.=) classid AND refobjid OPERATOR(pg_catalog.=) objid
-                    AND refobjsubid OPERATOR(pg_catalog.=) 0
-                    OR objsubid OPERATOR(pg_catalog.=) 0
-                       AND refclassid OPERATOR(pg_catalog.=) ANY (ARRAY['pg_catalog.pg_opclass', 'pg_catalog.pg_collation']::pg_catalog.regclass[]))",
+        queries::write_pinned(
+            "DELETE FROM pg_depend
+             WHERE classid = 'pg_class'::regclass
+               AND objid = $1
+               AND (objsubid > 0 AND deptype = 'i'
+                    AND refclassid = classid AND refobjid = objid
+                    AND refobjsubid = 0
+                    OR objsubid = 0
+                       AND refclassid = ANY (ARRAY['pg_opclass', 'pg_collation']::regclass[]))",
             &[parent.into()],
         )?;
     }
@@ -207,8 +207,8 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
 /// change, and keeps those of open or new tables through every invalidation.
 #[allow(unsafe_code)]
 fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
-    let partitions = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) $1)",
+    let partitions = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = $1)",
         &[parent.into()],
     )?;
     // SAFETY: the table exists and is locked. The key lives in a context of its own, and only this
@@ -430,10 +430,10 @@ fn is_restored(rel: pg_sys::Oid) -> Result<bool, Report> {
     if !session::is_major_upgrade() && !settings::restoring() {
         return Ok(false);
     }
-    let found = queries::look_up::<bool>(
-        "SELECT pg_catalog.bool_and(c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))
-         FROM pg_catalog.pg_inherits AS i JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
-         WHERE i.inhparent OPERATOR(pg_catalog.=) $1",
+    let found = queries::look_up_pinned::<bool>(
+        "SELECT bool_and(c.relnamespace = ANY ($2::regnamespace[]))
+         FROM pg_inherits AS i JOIN pg_class AS c ON c.oid = i.inhrelid
+         WHERE i.inhparent = $1",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;
     Ok(found.unwrap_or_default())
@@ -441,13 +441,13 @@ fn is_restored(rel: pg_sys::Oid) -> Result<bool, Report> {
 
 /// Whether a part of the partition key is not among these columns.
 pub fn lacks_key(rel: pg_sys::Oid, columns: Vec<String>) -> Result<bool, Report> {
-    let lacks = queries::look_up::<bool>(
+    let lacks = queries::look_up_pinned::<bool>(
         "SELECT EXISTS (
-             SELECT FROM pg_catalog.pg_partitioned_table AS p
-                  LEFT JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) p.partrelid
-                       AND a.attnum OPERATOR(pg_catalog.=) ANY (p.partattrs::pg_catalog.int2[])
-             WHERE p.partrelid OPERATOR(pg_catalog.=) $1
-               AND (p.partexprs IS NOT NULL OR a.attname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2)))",
+             SELECT FROM pg_partitioned_table AS p
+                  LEFT JOIN pg_attribute AS a ON a.attrelid = p.partrelid
+                       AND a.attnum = ANY (p.partattrs::int2[])
+             WHERE p.partrelid = $1
+               AND (p.partexprs IS NOT NULL OR a.attname::text <> ALL ($2)))",
         &[rel.into(), columns.into()],
     )?;
     lacks.required("the result of EXISTS")

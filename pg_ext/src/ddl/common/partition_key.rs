@@ -9,19 +9,20 @@ use super::key_expression::{UNSTABLE_CAST, has_unstable_cast};
 use crate::catalog::distribution_key::stored_expressions;
 use crate::catalog::queries;
 
-const STRATEGY: &str = "SELECT partstrat::pg_catalog.text FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1";
+const STRATEGY: &str = "SELECT partstrat::text FROM pg_partitioned_table WHERE partrelid = $1";
 const COLUMN_TYPES: &str = "
-    SELECT pg_catalog.array_agg(atttypid) FROM pg_catalog.pg_partitioned_table, pg_catalog.pg_attribute
-    WHERE partrelid OPERATOR(pg_catalog.=) $1 AND attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.=) ANY (partattrs)";
+    SELECT array_agg(atttypid) FROM pg_partitioned_table, pg_attribute
+    WHERE partrelid = $1 AND attrelid = $1 AND attnum = ANY (partattrs)";
 
 /// Checks the partition key of a table that becomes replicated, if it has one.
 #[allow(unsafe_code)]
 pub fn check_partition_key(rel: Oid) -> Result<(), Report> {
-    let Some(strategy) = queries::look_up::<String>(STRATEGY, &[rel.into()])? else {
+    let Some(strategy) = queries::look_up_pinned::<String>(STRATEGY, &[rel.into()])? else {
         return Ok(());
     };
     // A key of expressions alone has no columns.
-    let mut types = queries::look_up::<Vec<Oid>>(COLUMN_TYPES, &[rel.into()])?.unwrap_or_default();
+    let mut types =
+        queries::look_up_pinned::<Vec<Oid>>(COLUMN_TYPES, &[rel.into()])?.unwrap_or_default();
     for expression in stored_expressions(rel)? {
         // SAFETY: `expression` is a valid tree, read from the partition key in the catalogue.
         unsafe {

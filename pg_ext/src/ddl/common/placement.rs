@@ -21,10 +21,10 @@ pub fn pins() -> Result<Vec<Pin>, Report> {
     if find_catalog(c"pinned_partition").is_none() {
         return Ok(Vec::new());
     }
-    let found = queries::look_up::<Vec<i64>>(
-        "SELECT pg_catalog.array_agg(v ORDER BY p.group_id, p.pnum, u.place)
+    let found = queries::look_up_pinned::<Vec<i64>>(
+        "SELECT array_agg(v ORDER BY p.group_id, p.pnum, u.place)
          FROM shardman.pinned_partition AS p
-              CROSS JOIN LATERAL pg_catalog.unnest(
+              CROSS JOIN LATERAL unnest(
                   ARRAY[p.group_id, p.pnum, p.node_id, p.is_alone::integer]) WITH ORDINALITY AS u(v, place)",
         &[],
     )?;

@@ -11,14 +11,14 @@ use crate::catalog::{queries, registry};
 
 /// Refuses keys of the new table `rel` that lack the range column: PostgreSQL checks each range by itself.
 pub fn check_unique_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
-    let found = queries::look_up::<String>(
-        "SELECT c.relname::pg_catalog.text
-         FROM pg_catalog.pg_index AS i
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
-              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) i.indrelid
-         WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique
-           AND a.attname OPERATOR(pg_catalog.=) $2::pg_catalog.name
-           AND a.attnum OPERATOR(pg_catalog.<>) ALL (i.indkey::pg_catalog.int2[])
+    let found = queries::look_up_pinned::<String>(
+        "SELECT c.relname::text
+         FROM pg_index AS i
+              JOIN pg_class AS c ON c.oid = i.indexrelid
+              JOIN pg_attribute AS a ON a.attrelid = i.indrelid
+         WHERE i.indrelid = $1 AND i.indisunique
+           AND a.attname = $2::name
+           AND a.attnum <> ALL (i.indkey::int2[])
          LIMIT 1",
         &[rel.into(), level.column.as_str().into()],
     )?;

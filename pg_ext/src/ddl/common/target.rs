@@ -6,7 +6,7 @@ use pg::lists::cells;
 use pg::relation::{relation_of, table_of_index};
 use pg::rows::Required;
 use pg::strings::text_of;
-use pg::{Report, rows};
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::partition_guard::{direct_change_error, is_off_limits};
@@ -172,19 +172,16 @@ unsafe fn statistics_table(names: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>,
     if oid == pg_sys::InvalidOid {
         return Ok(Vec::new());
     }
-    relations(
-        "SELECT stxrelid FROM pg_catalog.pg_statistic_ext WHERE oid OPERATOR(pg_catalog.=) $1",
-        oid.into(),
-    )
+    relations("SELECT stxrelid FROM pg_statistic_ext WHERE oid = $1", oid.into())
 }
 
 /// The managed tables in a schema.
 pub fn in_schema(schema: &str) -> Result<Vec<pg_sys::Oid>, Report> {
     relations(
         "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-         WHERE n.nspname OPERATOR(pg_catalog.=) $1::pg_catalog.name",
+              JOIN pg_class AS c ON c.oid = t.rel
+              JOIN pg_namespace AS n ON n.oid = c.relnamespace
+         WHERE n.nspname = $1::name",
         schema.into(),
     )
 }
@@ -193,9 +190,9 @@ pub fn in_schema(schema: &str) -> Result<Vec<pg_sys::Oid>, Report> {
 fn sequences_in(schemas: Vec<String>) -> Result<Vec<pg_sys::Oid>, Report> {
     relations(
         "SELECT s.rel FROM shardman.managed_sequence AS s
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) s.rel
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-         WHERE n.nspname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[])",
+              JOIN pg_class AS c ON c.oid = s.rel
+              JOIN pg_namespace AS n ON n.oid = c.relnamespace
+         WHERE n.nspname = ANY ($1::name[])",
         schemas.into(),
     )
 }
@@ -206,8 +203,8 @@ pub unsafe fn owned_by(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, Rep
     let owners = unsafe { oids_of(roles) };
     relations(
         "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
-         WHERE c.relowner OPERATOR(pg_catalog.=) ANY ($1)",
+              JOIN pg_class AS c ON c.oid = t.rel
+         WHERE c.relowner = ANY ($1)",
         owners.into(),
     )
 }
@@ -218,13 +215,13 @@ pub unsafe fn granted_to(roles: *mut pg_sys::List) -> Result<Vec<pg_sys::Oid>, R
     let roles = unsafe { oids_of(roles) };
     relations(
         "SELECT t.rel FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
-         WHERE EXISTS (SELECT FROM pg_catalog.pg_shdepend AS d
-                       WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_authid'::pg_catalog.regclass
-                         AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)
-                         AND d.dbid OPERATOR(pg_catalog.=) (SELECT oid FROM pg_catalog.pg_database WHERE datname OPERATOR(pg_catalog.=) pg_catalog.current_database())
-                         AND (d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid OPERATOR(pg_catalog.=) t.rel
-                              OR d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_policy'::pg_catalog.regclass
-                                 AND d.objid OPERATOR(pg_catalog.=) ANY (SELECT oid FROM pg_catalog.pg_policy WHERE polrelid OPERATOR(pg_catalog.=) t.rel)))",
+         WHERE EXISTS (SELECT FROM pg_shdepend AS d
+                       WHERE d.refclassid = 'pg_authid'::regclass
+                         AND d.refobjid = ANY ($1)
+                         AND d.dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+                         AND (d.classid = 'pg_class'::regclass AND d.objid = t.rel
+                              OR d.classid = 'pg_policy'::regclass
+                                 AND d.objid = ANY (SELECT oid FROM pg_policy WHERE polrelid = t.rel)))",
         roles.into(),
     )
 }
@@ -238,14 +235,14 @@ pub unsafe fn oids_of(roles: *mut pg_sys::List) -> Vec<pg_sys::Oid> {
 }
 
 fn relations(
-    query: &str,
+    query: &'static str,
     argument: pgrx::datum::DatumWithOid<'_>,
 ) -> Result<Vec<pg_sys::Oid>, Report> {
     if !catalog::is_installed() {
         return Ok(Vec::new());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
-    rows::select(query, &[argument])
+    query::select(query, &[argument])
 }
 
 /// Whether this node has what a statement is about.

@@ -39,9 +39,9 @@ pub unsafe fn refuse_cascade(statement: *mut pg_sys::Node) -> Result<(), Report>
     if managed.is_empty() {
         return Ok(());
     }
-    let typed = queries::look_up::<pg_sys::Oid>(
-        "SELECT c.oid FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) c.reloftype
-         WHERE t.typrelid OPERATOR(pg_catalog.=) $1 AND c.oid OPERATOR(pg_catalog.=) ANY ($2)",
+    let typed = queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT c.oid FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reloftype
+         WHERE t.typrelid = $1 AND c.oid = ANY ($2)",
         &[changed.into(), managed.into()],
     )?;
     let Some(table) = typed.map(printed_name) else { return Ok(()) };

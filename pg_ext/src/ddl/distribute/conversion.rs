@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use cluster::ddl::NodeCommand;
 use cluster::sharding::{ForeignKeyDefinition, RequestedDistribution, TableDefinition};
-use pg::Report;
 use pg::copy_progress::CopyProgress;
 use pg::relation::printed_name;
 use pg::rows::Required;
+use pg::{Report, query};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
@@ -243,31 +243,31 @@ pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, 
     refuse_subscribed(rel)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let arguments = [rel.into(), sequences.to_vec().into()];
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_type AS t
-         SET typname = ('old_' OPERATOR(pg_catalog.||) t.oid::pg_catalog.text)::pg_catalog.name,
-             typnamespace = 'shardman'::pg_catalog.regnamespace
-         FROM pg_catalog.pg_class AS c
-              JOIN pg_catalog.pg_type AS y ON y.oid OPERATOR(pg_catalog.=) c.reltype
-         WHERE c.oid OPERATOR(pg_catalog.=) $1
-           AND (t.oid OPERATOR(pg_catalog.=) c.reltype OR t.oid OPERATOR(pg_catalog.=) y.typarray)",
+    query::update(
+        "UPDATE pg_type AS t
+         SET typname = ('old_' || t.oid::text)::name,
+             typnamespace = 'shardman'::regnamespace
+         FROM pg_class AS c
+              JOIN pg_type AS y ON y.oid = c.reltype
+         WHERE c.oid = $1
+           AND (t.oid = c.reltype OR t.oid = y.typarray)",
         &arguments[..1],
     )?;
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_constraint SET connamespace = 'shardman'::pg_catalog.regnamespace
-         WHERE conrelid OPERATOR(pg_catalog.=) $1",
+    query::update(
+        "UPDATE pg_constraint SET connamespace = 'shardman'::regnamespace
+         WHERE conrelid = $1",
         &arguments[..1],
     )?;
     // Nothing of row security applies to a table that is only copied.
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_class AS c
-         SET relname = ('old_' OPERATOR(pg_catalog.||) c.oid::pg_catalog.text)::pg_catalog.name,
-             relnamespace = 'shardman'::pg_catalog.regnamespace,
+    query::update(
+        "UPDATE pg_class AS c
+         SET relname = ('old_' || c.oid::text)::name,
+             relnamespace = 'shardman'::regnamespace,
              relrowsecurity = false, relforcerowsecurity = false
-         WHERE c.oid OPERATOR(pg_catalog.=) $1 OR c.oid OPERATOR(pg_catalog.=) ANY ($2)
-            OR c.oid OPERATOR(pg_catalog.=) ANY (
-                   SELECT indexrelid FROM pg_catalog.pg_index
-                   WHERE indrelid OPERATOR(pg_catalog.=) $1)",
+         WHERE c.oid = $1 OR c.oid = ANY ($2)
+            OR c.oid = ANY (
+                   SELECT indexrelid FROM pg_index
+                   WHERE indrelid = $1)",
         &arguments,
     )?;
     Ok(format!("shardman.old_{}", rel.to_u32()))

@@ -144,9 +144,9 @@ fn check_in_broadcast(table: pg_sys::Oid, is_column_or_index: bool) -> Result<()
 
 /// Whether a trigger serves the foreign key of a table that is on this node alone.
 fn is_for_ordinary_table(trigger: pg_sys::Oid) -> Result<bool, Report> {
-    let other = queries::look_up::<pg_sys::Oid>(
-        "SELECT tgconstrrelid FROM pg_catalog.pg_trigger
-         WHERE oid OPERATOR(pg_catalog.=) $1 AND tgisinternal AND tgconstrrelid OPERATOR(pg_catalog.<>) 0",
+    let other = queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT tgconstrrelid FROM pg_trigger
+         WHERE oid = $1 AND tgisinternal AND tgconstrrelid <> 0",
         &[trigger.into()],
     )?;
     other.map_or(Ok(false), |other| Ok(managed_table(other)?.is_none()))

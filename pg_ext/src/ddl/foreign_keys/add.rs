@@ -6,7 +6,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::{ForeignKeyDefinition, NOT_VALID};
 use pg::lists::list_of;
 use pg::relation::{qualified_name, relation_of};
-use pg::{Report, compat, rows, syscache, transaction};
+use pg::{Report, compat, query, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::checks::{check_reference, refuse_moving_actions};
@@ -205,12 +205,12 @@ fn drop_triggers(
     referenced: pg_sys::Oid,
 ) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run_with_args(
+    query::update(
         "WITH gone AS (
-             DELETE FROM pg_catalog.pg_trigger WHERE tgconstraint OPERATOR(pg_catalog.=) $1 RETURNING oid)
-         DELETE FROM pg_catalog.pg_depend AS d USING gone
-         WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_trigger'::pg_catalog.regclass
-           AND d.objid OPERATOR(pg_catalog.=) gone.oid",
+             DELETE FROM pg_trigger WHERE tgconstraint = $1 RETURNING oid)
+         DELETE FROM pg_depend AS d USING gone
+         WHERE d.classid = 'pg_trigger'::regclass
+           AND d.objid = gone.oid",
         &[constraint.into()],
     )?;
     syscache::invalidate_relation(rel);
@@ -222,9 +222,9 @@ fn drop_triggers(
 /// Drops the triggers of all foreign keys of a parent that `pg_upgrade` has recreated.
 pub fn drop_parent_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let keys = rows::select::<(pg_sys::Oid, pg_sys::Oid)>(
-        "SELECT oid, confrelid FROM pg_catalog.pg_constraint
-             WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'",
+    let keys = query::select::<(pg_sys::Oid, pg_sys::Oid)>(
+        "SELECT oid, confrelid FROM pg_constraint
+             WHERE conrelid = $1 AND contype = 'f'",
         &[rel.into()],
     )?;
     keys.into_iter().try_for_each(|(key, referenced)| drop_triggers(key, rel, referenced))
@@ -236,9 +236,9 @@ fn rel_of(table: TableId) -> Result<pg_sys::Oid, Report> {
 
 fn foreign_keys_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(conname::pg_catalog.text) FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'",
+    let found = query::get_one::<Vec<String>>(
+        "SELECT array_agg(conname::text) FROM pg_constraint
+         WHERE conrelid = $1 AND contype = 'f'",
         &[rel.into()],
     )?;
     Ok(found.unwrap_or_default())
@@ -246,9 +246,9 @@ fn foreign_keys_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
 
 fn constraint_oids(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'",
+    let found = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(oid) FROM pg_constraint
+         WHERE conrelid = $1 AND contype = 'f'",
         &[rel.into()],
     )?;
     Ok(found.unwrap_or_default())

@@ -2,7 +2,7 @@
 
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
-use pg::{Report, syscache};
+use pg::{Report, query, syscache};
 use pgrx::prelude::*;
 
 use super::clauses::referenced_name;
@@ -62,20 +62,20 @@ pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), R
         return Ok(());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT ARRAY[k.conname::pg_catalog.text,
-                      CASE WHEN k.confdeltype OPERATOR(pg_catalog.=) ANY ('{n,d}'::pg_catalog.\"char\"[]) THEN 'DELETE' ELSE 'UPDATE' END]
-         FROM pg_catalog.pg_constraint AS k,
+    let found = query::get_one::<Vec<String>>(
+        "SELECT ARRAY[k.conname::text,
+                      CASE WHEN k.confdeltype = ANY ('{n,d}'::\"char\"[]) THEN 'DELETE' ELSE 'UPDATE' END]
+         FROM pg_constraint AS k,
               -- The columns of a partition key depend on their table, also those within expressions.
-              (SELECT pg_catalog.array_agg(objsubid) FROM pg_catalog.pg_depend
-               WHERE (classid, objid, refobjid, deptype) OPERATOR(pg_catalog.=) ('pg_catalog.pg_class'::pg_catalog.regclass::pg_catalog.oid, $1, $1, 'i')) AS p(columns)
-         WHERE k.conrelid OPERATOR(pg_catalog.=) $1 AND k.contype OPERATOR(pg_catalog.=) 'f'
-           AND k.confrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.replicated_table)
-           AND k.conname::pg_catalog.text OPERATOR(pg_catalog.<>) ALL ($2)
-           AND (k.confupdtype OPERATOR(pg_catalog.=) ANY ('{c,n,d}'::pg_catalog.\"char\"[])
-                AND k.conkey OPERATOR(pg_catalog.&&) p.columns::pg_catalog.int2[]
-                OR k.confdeltype OPERATOR(pg_catalog.=) ANY ('{n,d}'::pg_catalog.\"char\"[])
-                AND coalesce(k.confdelsetcols, k.conkey) OPERATOR(pg_catalog.&&) p.columns::pg_catalog.int2[])
+              (SELECT array_agg(objsubid) FROM pg_depend
+               WHERE (classid, objid, refobjid, deptype) = ('pg_class'::regclass::oid, $1, $1, 'i')) AS p(columns)
+         WHERE k.conrelid = $1 AND k.contype = 'f'
+           AND k.confrelid = ANY (SELECT rel FROM shardman.replicated_table)
+           AND k.conname::text <> ALL ($2)
+           AND (k.confupdtype = ANY ('{c,n,d}'::\"char\"[])
+                AND k.conkey && p.columns::int2[]
+                OR k.confdeltype = ANY ('{n,d}'::\"char\"[])
+                AND coalesce(k.confdelsetcols, k.conkey) && p.columns::int2[])
          UNION ALL SELECT NULL LIMIT 1",
         &[rel.into(), known.to_vec().into()],
     )?;
@@ -198,18 +198,18 @@ unsafe fn references_in(
 /// The sharded tables that reference one of `rels`, directly or by way of
 /// other sharded or replicated ones, without `rels` themselves.
 pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
-    let found = queries::look_up::<Vec<pg_sys::Oid>>(
+    let found = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "WITH RECURSIVE reached(rel) AS (
-             SELECT pg_catalog.unnest($1)
+             SELECT unnest($1)
              UNION
              SELECT k.conrelid FROM reached
-                  JOIN pg_catalog.pg_constraint AS k ON k.confrelid OPERATOR(pg_catalog.=) reached.rel
-                       AND k.contype OPERATOR(pg_catalog.=) 'f'
+                  JOIN pg_constraint AS k ON k.confrelid = reached.rel
+                       AND k.contype = 'f'
                   JOIN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
-                       ON t.rel OPERATOR(pg_catalog.=) k.conrelid)
-         SELECT pg_catalog.array_agg(rel ORDER BY rel) FROM reached
-         WHERE rel OPERATOR(pg_catalog.<>) ALL ($1)
-           AND rel OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table)",
+                       ON t.rel = k.conrelid)
+         SELECT array_agg(rel ORDER BY rel) FROM reached
+         WHERE rel <> ALL ($1)
+           AND rel = ANY (SELECT rel FROM shardman.sharded_table)",
         &[rels.to_vec().into()],
     )?;
     Ok(found.unwrap_or_default())

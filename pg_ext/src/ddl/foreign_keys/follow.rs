@@ -1,10 +1,9 @@
 //! Leaves' foreign keys follow changes of their parents'.
 
-use pg::{Report, rows};
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
-use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
 use crate::tables::references;
 use crate::txn::statement_snapshot::LatestHere;
@@ -23,27 +22,29 @@ pub fn follow() -> Result<(), Report> {
 fn rename_and_defer() -> Result<(), Report> {
     // Neither change evaluates anything of the user's.
     let _acting = ActingAs::owner_of_the_catalogs();
-    run_generated(
-            "SELECT s.sql
-             FROM pg_catalog.pg_constraint AS k
-                  JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) k.conrelid
-                  JOIN pg_catalog.pg_depend AS d ON d.refobjid OPERATOR(pg_catalog.=) k.oid
-                       AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_constraint'::pg_catalog.regclass
-                       AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_constraint'::pg_catalog.regclass
-                  JOIN pg_catalog.pg_constraint AS lk ON lk.oid OPERATOR(pg_catalog.=) d.objid
-                       AND lk.contype OPERATOR(pg_catalog.=) 'f'
-                  JOIN pg_catalog.pg_class AS l ON l.oid OPERATOR(pg_catalog.=) lk.conrelid
+    let statements = query::select::<String>(
+        "SELECT s.sql
+             FROM pg_constraint AS k
+                  JOIN shardman.sharded_table AS t ON t.rel = k.conrelid
+                  JOIN pg_depend AS d ON d.refobjid = k.oid
+                       AND d.refclassid = 'pg_constraint'::regclass
+                       AND d.classid = 'pg_constraint'::regclass
+                  JOIN pg_constraint AS lk ON lk.oid = d.objid
+                       AND lk.contype = 'f'
+                  JOIN pg_class AS l ON l.oid = lk.conrelid
                   CROSS JOIN LATERAL (VALUES
-                      (1, lk.conname OPERATOR(pg_catalog.<>) k.conname,
-                       pg_catalog.format('ALTER TABLE shardman_data.%I RENAME CONSTRAINT %I TO %I', l.relname, lk.conname, k.conname)),
-                      (2, (lk.condeferrable, lk.condeferred) OPERATOR(pg_catalog.<>) (k.condeferrable, k.condeferred),
-                       pg_catalog.format('ALTER TABLE shardman_data.%I ALTER CONSTRAINT %I %s', l.relname, k.conname,
+                      (1, lk.conname <> k.conname,
+                       format('ALTER TABLE shardman_data.%I RENAME CONSTRAINT %I TO %I', l.relname, lk.conname, k.conname)),
+                      (2, (lk.condeferrable, lk.condeferred) <> (k.condeferrable, k.condeferred),
+                       format('ALTER TABLE shardman_data.%I ALTER CONSTRAINT %I %s', l.relname, k.conname,
                            CASE WHEN k.condeferred THEN 'DEFERRABLE INITIALLY DEFERRED'
                                 WHEN k.condeferrable THEN 'DEFERRABLE INITIALLY IMMEDIATE'
                                 ELSE 'NOT DEFERRABLE' END))) AS s(step, is_due, sql)
-             WHERE k.contype OPERATOR(pg_catalog.=) 'f' AND s.is_due
+             WHERE k.contype = 'f' AND s.is_due
              ORDER BY l.relname, s.step",
-    )
+        &[],
+    )?;
+    Ok(statements.iter().try_for_each(|sql| Spi::run(sql))?)
 }
 
 fn validate() -> Result<(), Report> {
@@ -58,17 +59,17 @@ fn validate() -> Result<(), Report> {
 /// The VALIDATE CONSTRAINT statements that are due on leaves, each with the role to run it as.
 fn to_validate() -> Result<Vec<(String, pg_sys::Oid)>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    rows::select(
-        "SELECT pg_catalog.format('ALTER TABLE shardman_data.%I VALIDATE CONSTRAINT %I', l.relname, lk.conname), l.relowner
-             FROM pg_catalog.pg_constraint AS lk
-                  JOIN pg_catalog.pg_class AS l ON l.oid OPERATOR(pg_catalog.=) lk.conrelid
-                       AND l.relnamespace OPERATOR(pg_catalog.=) 'shardman_data'::pg_catalog.regnamespace
-                  JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) lk.oid
-                       AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_constraint'::pg_catalog.regclass
-                       AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_constraint'::pg_catalog.regclass
-                  JOIN pg_catalog.pg_constraint AS k ON k.oid OPERATOR(pg_catalog.=) d.refobjid
-             WHERE lk.contype OPERATOR(pg_catalog.=) 'f' AND NOT lk.convalidated
-               AND k.contype OPERATOR(pg_catalog.=) 'f' AND k.convalidated
+    query::select(
+        "SELECT format('ALTER TABLE shardman_data.%I VALIDATE CONSTRAINT %I', l.relname, lk.conname), l.relowner
+             FROM pg_constraint AS lk
+                  JOIN pg_class AS l ON l.oid = lk.conrelid
+                       AND l.relnamespace = 'shardman_data'::regnamespace
+                  JOIN pg_depend AS d ON d.objid = lk.oid
+                       AND d.refclassid = 'pg_constraint'::regclass
+                       AND d.classid = 'pg_constraint'::regclass
+                  JOIN pg_constraint AS k ON k.oid = d.refobjid
+             WHERE lk.contype = 'f' AND NOT lk.convalidated
+               AND k.contype = 'f' AND k.convalidated
              ORDER BY l.relname, lk.conname",
         &[],
     )

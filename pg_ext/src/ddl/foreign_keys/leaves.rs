@@ -2,7 +2,7 @@
 
 use cluster::sharding::NOT_VALID;
 use pg::rows::Required;
-use pg::{Report, rows};
+use pg::{Report, query, rows};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
@@ -128,10 +128,10 @@ fn missing_keys(rel: Oid, partition: Option<u16>) -> Result<Vec<Missing>, Report
 fn link_to_parent(leaf: Oid, constraint: Oid, is_known: bool) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     // The leaf's constraint has the name of the parent's.
-    let own = Spi::get_one_with_args::<Oid>(
-        "SELECT l.oid FROM pg_catalog.pg_constraint AS l
-              JOIN pg_catalog.pg_constraint AS p ON p.conname OPERATOR(pg_catalog.=) l.conname
-         WHERE l.conrelid OPERATOR(pg_catalog.=) $1 AND p.oid OPERATOR(pg_catalog.=) $2",
+    let own = query::get_one::<Oid>(
+        "SELECT l.oid FROM pg_constraint AS l
+              JOIN pg_constraint AS p ON p.conname = l.conname
+         WHERE l.conrelid = $1 AND p.oid = $2",
         &[leaf.into(), constraint.into()],
     )?;
     let own = own.required("the foreign key of a partition")?;

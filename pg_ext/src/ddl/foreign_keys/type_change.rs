@@ -8,7 +8,7 @@ use cluster::ddl::NodeCommand;
 use cluster::sharding::ForeignKeyDefinition;
 use pg::lists::cells;
 use pg::strings::text_of;
-use pg::{Report, rows};
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::add::drop_named;
@@ -68,16 +68,16 @@ fn over_columns(
     columns: &[String],
 ) -> Result<Vec<(pg_sys::Oid, Vec<String>)>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    rows::select(
+    query::select(
         "WITH changed AS (
-                 SELECT pg_catalog.array_agg(attnum) AS numbers FROM pg_catalog.pg_attribute
-                 WHERE attrelid OPERATOR(pg_catalog.=) $1
-                   AND attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2))
-             SELECT k.conrelid, pg_catalog.array_agg(k.conname::pg_catalog.text)
-             FROM pg_catalog.pg_constraint AS k, changed
-             WHERE k.contype OPERATOR(pg_catalog.=) 'f'
-               AND ((k.conrelid OPERATOR(pg_catalog.=) $1 AND k.conkey OPERATOR(pg_catalog.&&) changed.numbers)
-                    OR (k.confrelid OPERATOR(pg_catalog.=) $1 AND k.confkey OPERATOR(pg_catalog.&&) changed.numbers))
+                 SELECT array_agg(attnum) AS numbers FROM pg_attribute
+                 WHERE attrelid = $1
+                   AND attname::text = ANY ($2))
+             SELECT k.conrelid, array_agg(k.conname::text)
+             FROM pg_constraint AS k, changed
+             WHERE k.contype = 'f'
+               AND ((k.conrelid = $1 AND k.conkey && changed.numbers)
+                    OR (k.confrelid = $1 AND k.confkey && changed.numbers))
              GROUP BY k.conrelid",
         &[rel.into(), columns.to_vec().into()],
     )

@@ -3,7 +3,7 @@
 use cluster::ddl::{NodeCommand, TableLock};
 use pg::relation::relation_of;
 use pg::rows::Required;
-use pg::{Report, syscache, transaction};
+use pg::{Report, query, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::concurrently;
@@ -138,9 +138,9 @@ pub fn apply(schema: &str, table: &str, is_unique: bool, statement: &str) -> Res
 
 fn indexes_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let indexes = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
-         WHERE indrelid OPERATOR(pg_catalog.=) $1",
+    let indexes = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(indexrelid) FROM pg_index
+         WHERE indrelid = $1",
         &[parent.into()],
     )?;
     Ok(indexes.unwrap_or_default())

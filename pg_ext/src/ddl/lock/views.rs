@@ -24,22 +24,22 @@ const MODES: [&str; 7] = [
 /// The role with whose privileges the tables of view `$1` are locked, if role `$2` may lock the view. `$3` is the
 /// current user. No row for anything but a view.
 const LOCKING_ROLE: &str = "
-    SELECT coalesce((SELECT $3 FROM pg_catalog.pg_options_to_table(reloptions)
-                     WHERE option_name OPERATOR(pg_catalog.=) 'security_invoker' AND option_value::boolean), relowner)
-    FROM pg_catalog.pg_class
-    WHERE oid OPERATOR(pg_catalog.=) $1 AND relkind OPERATOR(pg_catalog.=) 'v'
-      AND pg_catalog.has_table_privilege($2, oid, 'UPDATE, DELETE, TRUNCATE')";
+    SELECT coalesce((SELECT $3 FROM pg_options_to_table(reloptions)
+                     WHERE option_name = 'security_invoker' AND option_value::boolean), relowner)
+    FROM pg_class
+    WHERE oid = $1 AND relkind = 'v'
+      AND has_table_privilege($2, oid, 'UPDATE, DELETE, TRUNCATE')";
 
 /// The other views that view `$1` reads, and those of the tables `$2`.
 const READ: &str = "
     SELECT ARRAY(
-        SELECT DISTINCT c.oid FROM pg_catalog.pg_rewrite AS r
-             JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) r.oid
-                  AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
-                  AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-             JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) d.refobjid
-        WHERE r.ev_class OPERATOR(pg_catalog.=) $1 AND r.ev_type OPERATOR(pg_catalog.=) '1'
-          AND (c.relkind OPERATOR(pg_catalog.=) 'v' OR c.oid OPERATOR(pg_catalog.=) ANY ($2))
+        SELECT DISTINCT c.oid FROM pg_rewrite AS r
+             JOIN pg_depend AS d ON d.objid = r.oid
+                  AND d.classid = 'pg_rewrite'::regclass
+                  AND d.refclassid = 'pg_class'::regclass
+             JOIN pg_class AS c ON c.oid = d.refobjid
+        WHERE r.ev_class = $1 AND r.ev_type = '1'
+          AND (c.relkind = 'v' OR c.oid = ANY ($2))
         ORDER BY 1)";
 
 /// Locks the managed tables under the views that a LOCK TABLE names.
@@ -64,12 +64,14 @@ pub unsafe fn before(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
         named.into_iter().filter(is_view).rev().map(|rel| (rel, user)).collect();
     while let Some((view, locker)) = views.pop() {
         let Some(role) =
-            queries::look_up(LOCKING_ROLE, &[view.into(), locker.into(), user.into()])?
+            queries::look_up_pinned(LOCKING_ROLE, &[view.into(), locker.into(), user.into()])?
         else {
             continue;
         };
-        let read =
-            queries::look_up::<Vec<pg_sys::Oid>>(READ, &[view.into(), managed.clone().into()])?;
+        let read = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+            READ,
+            &[view.into(), managed.clone().into()],
+        )?;
         for rel in read.required("the list of relations of a view")? {
             if managed.contains(&rel) {
                 let _acting = ActingAs::client(role);

@@ -108,10 +108,10 @@ impl Subscription {
 
 /// `pg_subscription_rel` belongs to one database, so subscriptions of others with that name have no rows in it.
 fn tables_of(subscription: &str) -> Result<Vec<pg_sys::Oid>, Report> {
-    let tables = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT r.srrelid FROM pg_catalog.pg_subscription_rel AS r
-                           JOIN pg_catalog.pg_subscription AS s ON s.oid OPERATOR(pg_catalog.=) r.srsubid
-                      WHERE s.subname OPERATOR(pg_catalog.=) $1::pg_catalog.name ORDER BY 1)",
+    let tables = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT r.srrelid FROM pg_subscription_rel AS r
+                           JOIN pg_subscription AS s ON s.oid = r.srsubid
+                      WHERE s.subname = $1::name ORDER BY 1)",
         &[subscription.into()],
     )?;
     tables.required("the list of subscribed tables")

@@ -188,9 +188,9 @@ pub(super) unsafe fn granted_objects(
             return Ok(Vec::new());
         }
         if (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA {
-            let functions = queries::look_up::<Vec<pg_sys::Oid>>(
-                "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_proc
-                 WHERE pronamespace OPERATOR(pg_catalog.=) ANY ($1)",
+            let functions = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+                "SELECT array_agg(oid) FROM pg_proc
+                 WHERE pronamespace = ANY ($1)",
                 &[granted_schemas(grant).into()],
             )?;
             let functions = functions.unwrap_or_default().into_iter();
@@ -225,9 +225,9 @@ unsafe fn granted_views_and_schemas(
             let named = cells((*grant).objects);
             return Ok(named.filter_map(|range| address(view_or_type(range)?)).collect());
         }
-        let views = queries::look_up::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_class
-             WHERE relnamespace OPERATOR(pg_catalog.=) ANY ($1) AND relkind OPERATOR(pg_catalog.=) 'v'",
+        let views = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+            "SELECT array_agg(oid) FROM pg_class
+             WHERE relnamespace = ANY ($1) AND relkind = 'v'",
             &[granted_schemas(grant).into()],
         )?;
         Ok(views.into_iter().flatten().map(relation_address).collect())

@@ -11,7 +11,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::ForeignKeyDefinition;
 use pg::guc::set_setting;
 use pg::relation::{printed_name, qualified_name, relation_of};
-use pg::{Report, transaction};
+use pg::{Report, query, transaction};
 use pgrx::prelude::*;
 
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
@@ -592,9 +592,9 @@ fn check_result(rel: pg_sys::Oid) -> Result<(), Report> {
 
 fn constraints_of(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(oid) FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1",
+    let found = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(oid) FROM pg_constraint
+         WHERE conrelid = $1",
         &[rel.into()],
     )?;
     Ok(found.unwrap_or_default())
@@ -602,10 +602,10 @@ fn constraints_of(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
 
 fn new_constraints(rel: pg_sys::Oid, before: &[pg_sys::Oid]) -> Result<Vec<String>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(conname::pg_catalog.text ORDER BY oid)
-         FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND oid OPERATOR(pg_catalog.<>) ALL ($2)",
+    let found = query::get_one::<Vec<String>>(
+        "SELECT array_agg(conname::text ORDER BY oid)
+         FROM pg_constraint
+         WHERE conrelid = $1 AND oid <> ALL ($2)",
         &[rel.into(), before.to_vec().into()],
     )?;
     Ok(found.unwrap_or_default())

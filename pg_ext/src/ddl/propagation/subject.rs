@@ -3,10 +3,10 @@
 
 use cluster::ddl::Subject;
 use cluster::identifier::quote_identifier;
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{is_temporary_relation, qualified_name, relation_of};
 use pg::strings::text_of;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::relation_lists::has_list;
@@ -152,14 +152,14 @@ pub fn read_by_view(view: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
     }
     let registry = registry()?;
     let _acting = ActingAs::owner_of_the_catalogs();
-    let read = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(DISTINCT d.refobjid)
-         FROM pg_catalog.pg_rewrite AS r
-              JOIN pg_catalog.pg_depend AS d
-                   ON d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_rewrite'::pg_catalog.regclass
-                  AND d.objid OPERATOR(pg_catalog.=) r.oid
-                  AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-         WHERE r.ev_class OPERATOR(pg_catalog.=) $1 AND d.refobjid OPERATOR(pg_catalog.<>) $1",
+    let read = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(DISTINCT d.refobjid)
+         FROM pg_rewrite AS r
+              JOIN pg_depend AS d
+                   ON d.classid = 'pg_rewrite'::regclass
+                  AND d.objid = r.oid
+                  AND d.refclassid = 'pg_class'::regclass
+         WHERE r.ev_class = $1 AND d.refobjid <> $1",
         &[view.into()],
     )?;
     let read = read.unwrap_or_default().into_iter();

@@ -4,8 +4,8 @@ use cluster::TableId;
 use cluster::ddl::SubpartChange;
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, Subpart};
-use pg::Report;
 use pg::relation::{owner_name, owner_of};
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -96,11 +96,11 @@ fn give_to_owner(table: &ShardedTable, name: &str) -> Result<(), Report> {
 
 fn leaves_here(table: &ShardedTable) -> Result<Vec<LeafName>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let names = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(c.relname::pg_catalog.text ORDER BY c.relname)
-         FROM pg_catalog.pg_inherits AS i
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
-         WHERE i.inhparent OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.=) 'p'",
+    let names = query::get_one::<Vec<String>>(
+        "SELECT array_agg(c.relname::text ORDER BY c.relname)
+         FROM pg_inherits AS i
+              JOIN pg_class AS c ON c.oid = i.inhrelid
+         WHERE i.inhparent = $1 AND c.relkind = 'p'",
         &[table.rel.into()],
     )?;
     Ok(names.unwrap_or_default().iter().filter_map(|name| LeafName::parse(name)).collect())

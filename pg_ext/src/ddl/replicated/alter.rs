@@ -6,7 +6,7 @@ use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::rows::Required;
 use pg::strings::text_of;
-use pg::{Report, functions, syscache};
+use pg::{Report, functions, query, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, ReplicatedTable, definition_of_replicated, registry};
@@ -191,9 +191,9 @@ pub fn check_result(table: ReplicatedTable) -> Result<(), Report> {
     check_if_referenced(table.rel)?;
     let keys = definition_of_replicated(table)?.foreign_keys;
     let _acting = ActingAs::owner_of_the_catalogs();
-    let references = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(confrelid) FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f' AND conparentid OPERATOR(pg_catalog.=) 0",
+    let references = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(confrelid) FROM pg_constraint
+         WHERE conrelid = $1 AND contype = 'f' AND conparentid = 0",
         &[table.rel.into()],
     )?;
     let registry = registry()?;
@@ -224,9 +224,9 @@ pub fn check_if_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
 /// Whether a foreign key on this node references the table.
 pub fn is_referenced(rel: pg_sys::Oid) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_constraint
-                        WHERE confrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f')",
+    let found = query::get_one::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_constraint
+                        WHERE confrelid = $1 AND contype = 'f')",
         &[rel.into()],
     )?;
     found.required("the check for foreign keys")

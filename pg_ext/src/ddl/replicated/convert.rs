@@ -7,7 +7,7 @@ use cluster::jobs::Goal;
 use cluster::row_log::{RowLogId, TableLog};
 use cluster::sharding::SequenceDefinition;
 use pg::relation::{check_owner, printed_name, qualified_name};
-use pg::{OrRaise, Report, locks};
+use pg::{OrRaise, Report, locks, query};
 use pgrx::prelude::*;
 
 use super::create::{all_nodes_present, check_partitions, make_elsewhere};
@@ -157,9 +157,9 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
         return Err(refused("It has a rule, which the other nodes would not have.")
             .hint("Replace the rule by a trigger."));
     }
-    let disabled = queries::look_up::<pg_sys::Oid>(
-        "SELECT oid FROM pg_catalog.pg_trigger
-         WHERE tgrelid OPERATOR(pg_catalog.=) $1 AND tgisinternal AND tgenabled OPERATOR(pg_catalog.<>) 'O'",
+    let disabled = queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT oid FROM pg_trigger
+         WHERE tgrelid = $1 AND tgisinternal AND tgenabled <> 'O'",
         &[rel.into()],
     )?;
     if disabled.is_some() {
@@ -170,9 +170,9 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
     }
     let inherits = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::get_one_with_args::<bool>(
-            "SELECT EXISTS (SELECT FROM pg_catalog.pg_inherits
-                            WHERE inhrelid OPERATOR(pg_catalog.=) $1 OR inhparent OPERATOR(pg_catalog.=) $1)",
+        query::get_one::<bool>(
+            "SELECT EXISTS (SELECT FROM pg_inherits
+                            WHERE inhrelid = $1 OR inhparent = $1)",
             &[rel.into()],
         )? == Some(true)
     };
@@ -235,10 +235,10 @@ fn unregister(table: ReplicatedTable) -> Result<(), Report> {
 /// Tables that exist on every node cannot refer to one that does not.
 fn refuse_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(conrelid) FROM pg_catalog.pg_constraint
-         WHERE confrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
-           AND conrelid OPERATOR(pg_catalog.<>) confrelid",
+    let found = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(conrelid) FROM pg_constraint
+         WHERE confrelid = $1 AND contype = 'f'
+           AND conrelid <> confrelid",
         &[rel.into()],
     )?;
     let registry = registry()?;
@@ -256,10 +256,10 @@ fn refuse_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
 
 /// A table with a log references only others with that log, which would take no notice of an ordinary table's key.
 fn refuse_references(rel: pg_sys::Oid) -> Result<(), Report> {
-    let referenced = queries::look_up::<pg_sys::Oid>(
-        "SELECT confrelid FROM pg_catalog.pg_constraint
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'
-           AND conrelid OPERATOR(pg_catalog.<>) confrelid",
+    let referenced = queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT confrelid FROM pg_constraint
+         WHERE conrelid = $1 AND contype = 'f'
+           AND conrelid <> confrelid",
         &[rel.into()],
     )?;
     let Some(referenced) = referenced.map(printed_name) else { return Ok(()) };

@@ -3,10 +3,10 @@
 #![allow(unsafe_code)]
 
 use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{check_owner, relation_of, table_of_index};
 use pg::strings::text_of;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::relation::is_leaf_schema;
@@ -144,14 +144,14 @@ unsafe fn text_from_client(statement: *mut pg_sys::Node) -> Option<String> {
 /// Whether a table is the parent of a sharded table of another cluster, which `shardman.repair()`
 /// will shard again.
 fn awaits_repair(rel: pg_sys::Oid) -> Result<bool, Report> {
-    let has_leaves = queries::look_up::<bool>(
+    let has_leaves = queries::look_up_pinned::<bool>(
         "SELECT EXISTS (
-             SELECT FROM pg_catalog.pg_partitioned_table AS p
-                  JOIN pg_catalog.pg_inherits AS i ON i.inhparent OPERATOR(pg_catalog.=) p.partrelid
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
-             WHERE p.partrelid OPERATOR(pg_catalog.=) $1
-               AND p.partstrat OPERATOR(pg_catalog.=) 'h'
-               AND c.relnamespace OPERATOR(pg_catalog.=) ANY ($2::pg_catalog.regnamespace[]))",
+             SELECT FROM pg_partitioned_table AS p
+                  JOIN pg_inherits AS i ON i.inhparent = p.partrelid
+                  JOIN pg_class AS c ON c.oid = i.inhrelid
+             WHERE p.partrelid = $1
+               AND p.partstrat = 'h'
+               AND c.relnamespace = ANY ($2::regnamespace[]))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;
     Ok(has_leaves == Some(true) && registry()?.managed_id(rel).is_none())
@@ -165,9 +165,9 @@ fn is_attached(rel: pg_sys::Oid) -> Result<bool, Report> {
     }
     let parent = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::get_one_with_args::<pg_sys::Oid>(
-            "SELECT pg_catalog.max(inhparent) FROM pg_catalog.pg_inherits
-             WHERE inhrelid OPERATOR(pg_catalog.=) $1",
+        query::get_one::<pg_sys::Oid>(
+            "SELECT max(inhparent) FROM pg_inherits
+             WHERE inhrelid = $1",
             &[table.into()],
         )?
     };

@@ -8,11 +8,11 @@
 use std::cell::Cell;
 
 use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::{relation_of, table_of_index};
 use pg::rows::Required;
 use pg::strings::text_of;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
@@ -111,8 +111,8 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
             return Ok(finish_with(Restored::ForeignKey { rel, hidden: Cell::new(hidden) }));
         }
         // Attaching the last index of a range validates the indexes above it.
-        let root = "SELECT pg_catalog.pg_partition_root($1)::pg_catalog.oid";
-        let rel = Spi::get_one_with_args(root, &[rel.into()])?.unwrap_or(rel);
+        let root = "SELECT pg_partition_root($1)::oid";
+        let rel = query::get_one(root, &[rel.into()])?.unwrap_or(rel);
         if !is_sharded(rel)? {
             return Ok(Step::Pass);
         }
@@ -148,14 +148,14 @@ impl Restored {
 /// Whether a table has partitions in the schemas of leaves. The shard map is still empty.
 fn is_sharded(rel: pg_sys::Oid) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<bool>(
+    let found = query::get_one::<bool>(
         "SELECT EXISTS (
-             SELECT FROM pg_catalog.pg_inherits AS i
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.inhrelid
-                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-             WHERE i.inhparent OPERATOR(pg_catalog.=) $1
-               AND c.relkind OPERATOR(pg_catalog.=) ANY ('{r,f,p}')
-               AND n.nspname OPERATOR(pg_catalog.=) ANY ($2))",
+             SELECT FROM pg_inherits AS i
+                  JOIN pg_class AS c ON c.oid = i.inhrelid
+                  JOIN pg_namespace AS n ON n.oid = c.relnamespace
+             WHERE i.inhparent = $1
+               AND c.relkind = ANY ('{r,f,p}')
+               AND n.nspname = ANY ($2))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;
     found.required("the result of EXISTS")

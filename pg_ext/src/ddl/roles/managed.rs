@@ -155,8 +155,8 @@ unsafe fn role_of(role: *mut pg_sys::RoleSpec) -> pg_sys::Oid {
 
 /// Whether a role is managed or has a managed member, whose memberships depend on it.
 fn is_member_or_group(role: pg_sys::Oid) -> bool {
-    let members = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT member FROM pg_catalog.pg_auth_members WHERE roleid OPERATOR(pg_catalog.=) $1)",
+    let members = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT member FROM pg_auth_members WHERE roleid = $1)",
         &[role.into()],
     );
     members.or_raise().into_iter().flatten().chain([role]).any(is_member)

@@ -1,9 +1,9 @@
 //! Passwords of roles in statements that go to other nodes.
 
 use cluster::ddl::replace_password;
-use pg::Report;
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
@@ -52,9 +52,9 @@ impl Password {
     /// The statement with what the server stored in place of the password.
     pub fn hide(&self, statement: String) -> Result<String, Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
-        let verifier = Spi::get_one_with_args::<String>(
-            "SELECT rolpassword FROM pg_catalog.pg_authid
-             WHERE rolname OPERATOR(pg_catalog.=) $1::pg_catalog.name",
+        let verifier = query::get_one::<String>(
+            "SELECT rolpassword FROM pg_authid
+             WHERE rolname = $1::name",
             &[self.role.clone().into()],
         )?;
         let hidden = verifier.and_then(|v| replace_password(&statement, self.offset, &v));

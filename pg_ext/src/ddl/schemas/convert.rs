@@ -18,16 +18,16 @@ use crate::schema_change::send::objects_everywhere;
 /// Converts all local tables in a distributed schema, and creates its other objects on every node. The caller holds the
 /// DDL lock.
 pub fn convert(schema: pg_sys::Oid) -> Result<(), Report> {
-    let tables = queries::look_up::<Vec<pg_sys::Oid>>(
+    let tables = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
-             SELECT c.oid FROM pg_catalog.pg_class AS c
-             WHERE c.relnamespace OPERATOR(pg_catalog.=) $1
-               AND c.relkind OPERATOR(pg_catalog.=) ANY ('{r,p}')
-               AND NOT EXISTS (SELECT FROM shardman.sharded_table AS t WHERE t.rel OPERATOR(pg_catalog.=) c.oid)
-               AND NOT EXISTS (SELECT FROM shardman.replicated_table AS t WHERE t.rel OPERATOR(pg_catalog.=) c.oid)
-               AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend AS d
-                               WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-                                 AND d.objid OPERATOR(pg_catalog.=) c.oid AND d.deptype OPERATOR(pg_catalog.=) 'e')
+             SELECT c.oid FROM pg_class AS c
+             WHERE c.relnamespace = $1
+               AND c.relkind = ANY ('{r,p}')
+               AND NOT EXISTS (SELECT FROM shardman.sharded_table AS t WHERE t.rel = c.oid)
+               AND NOT EXISTS (SELECT FROM shardman.replicated_table AS t WHERE t.rel = c.oid)
+               AND NOT EXISTS (SELECT FROM pg_depend AS d
+                               WHERE d.classid = 'pg_class'::regclass
+                                 AND d.objid = c.oid AND d.deptype = 'e')
              ORDER BY c.oid)",
         &[schema.into()],
     )?;
@@ -82,14 +82,14 @@ pub fn views_over(tables: &[pg_sys::Oid], refused: String) -> Result<Vec<String>
 
 /// Sequences that belong to no table give values that are unique in the cluster.
 fn share_sequences(schema: pg_sys::Oid) -> Result<(), Report> {
-    let sequences = queries::look_up::<Vec<pg_sys::Oid>>(
+    let sequences = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
-             SELECT c.oid FROM pg_catalog.pg_class AS c
-             WHERE c.relnamespace OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.=) 'S'
-               AND NOT EXISTS (SELECT FROM shardman.managed_sequence AS m WHERE m.rel OPERATOR(pg_catalog.=) c.oid)
-               AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend AS d
-                               WHERE d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-                                 AND d.objid OPERATOR(pg_catalog.=) c.oid AND d.deptype OPERATOR(pg_catalog.=) ANY ('{a,i,e}')))",
+             SELECT c.oid FROM pg_class AS c
+             WHERE c.relnamespace = $1 AND c.relkind = 'S'
+               AND NOT EXISTS (SELECT FROM shardman.managed_sequence AS m WHERE m.rel = c.oid)
+               AND NOT EXISTS (SELECT FROM pg_depend AS d
+                               WHERE d.classid = 'pg_class'::regclass
+                                 AND d.objid = c.oid AND d.deptype = ANY ('{a,i,e}')))",
         &[schema.into()],
     )?;
     for sequence in sequences.unwrap_or_default() {

@@ -71,8 +71,8 @@ fn distribute(schema: pg_sys::Oid, node: Option<i32>) -> Result<(), Report> {
 /// A schema's name; an error unless the current user owns it.
 #[allow(unsafe_code)]
 fn owned_schema(schema: pg_sys::Oid) -> Result<String, Report> {
-    let owner = queries::look_up::<pg_sys::Oid>(
-        "SELECT nspowner FROM pg_catalog.pg_namespace WHERE oid OPERATOR(pg_catalog.=) $1",
+    let owner = queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT nspowner FROM pg_namespace WHERE oid = $1",
         &[schema.into()],
     )?;
     let Some(owner) = owner else {

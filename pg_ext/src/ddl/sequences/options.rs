@@ -4,7 +4,7 @@
 use pg::lists::cells;
 use pg::relation::{self, is_temporary_relation, qualified_name, relation_of};
 use pg::strings::text_of;
-use pg::{Report, compat, locks, syscache};
+use pg::{Report, compat, locks, query, syscache};
 use pgrx::prelude::*;
 
 use super::{change_block_size, owner_of};
@@ -119,16 +119,16 @@ fn block_size(size: i64) -> Result<u32, Report> {
 pub fn share_used_sequences(table: pg_sys::Oid) -> Result<(), Report> {
     let used = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(DISTINCT s.seqrelid)
-             FROM pg_catalog.pg_attrdef AS d
-                  JOIN pg_catalog.pg_depend AS p
-                       ON p.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_attrdef'::pg_catalog.regclass
-                      AND p.objid OPERATOR(pg_catalog.=) d.oid
-                      AND p.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-                  JOIN pg_catalog.pg_sequence AS s ON s.seqrelid OPERATOR(pg_catalog.=) p.refobjid
-             WHERE d.adrelid OPERATOR(pg_catalog.=) $1
-               AND s.seqrelid OPERATOR(pg_catalog.<>) ALL (ARRAY(SELECT rel FROM shardman.managed_sequence))",
+        query::get_one::<Vec<pg_sys::Oid>>(
+            "SELECT array_agg(DISTINCT s.seqrelid)
+             FROM pg_attrdef AS d
+                  JOIN pg_depend AS p
+                       ON p.classid = 'pg_attrdef'::regclass
+                      AND p.objid = d.oid
+                      AND p.refclassid = 'pg_class'::regclass
+                  JOIN pg_sequence AS s ON s.seqrelid = p.refobjid
+             WHERE d.adrelid = $1
+               AND s.seqrelid <> ALL (ARRAY(SELECT rel FROM shardman.managed_sequence))",
             &[table.into()],
         )?
     };
