@@ -12,8 +12,8 @@ use cluster::jobs::{
 use cluster::metadata::{Metadata, NodeState};
 use cluster::{LogIndex, NodeId};
 use pg::session::current_user;
-use pg::{Report, transaction, wait};
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
+use pg::{Report, transaction};
+use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
 use super::job;
@@ -40,31 +40,22 @@ pub fn register() {
     worker::register("shardman job launcher", "shardman_job_launcher_main");
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_job_launcher_main(_argument: pg_sys::Datum) {
-    worker::run(launch_jobs);
-}
+pg::worker_main!(shardman_job_launcher_main, worker::run(launch_jobs));
 
 fn launch_jobs() {
     let mut launcher = Launcher::default();
     let mut last_error = LastError::default();
     worker::end_orphans(job::TYPE);
-    while !worker::is_shutdown_requested() {
-        worker::reread_settings();
+    worker::repeat(|| {
         let is_member = last_error.note("could not look at jobs", launcher.pass());
-        if is_member != Some(true) {
-            wait::pause(JOB_LAUNCHER_RETRY_INTERVAL);
-        }
-    }
+        (is_member != Some(true)).then_some(JOB_LAUNCHER_RETRY_INTERVAL)
+    });
 }
 
 #[derive(Default)]
 struct Launcher {
     seen: LogIndex,
-    workers: Vec<(Running, DynamicBackgroundWorker)>,
+    workers: worker::Workers<Running>,
     /// When the server had no worker to spare.
     full_since: Option<Instant>,
     /// The last job for which the lack of workers was logged.
@@ -97,14 +88,12 @@ impl Launcher {
             self.replicas.supervise(&metadata, me)?;
             self.retention.look(&metadata, me);
         }
-        let before = self.workers.len();
-        self.workers.retain(|(_, worker)| !worker::has_ended(worker));
-        if self.workers.len() < before {
+        if self.workers.reap() {
             self.full_since = None;
         }
         // Schema changes that this node has yet to apply may need what a sweep would remove.
         if serving::is_serving() {
-            let has_tasks = self.workers.iter().any(|(it, _)| matches!(it.role, Role::Task { .. }));
+            let has_tasks = self.workers.tasks().any(|it| matches!(it.role, Role::Task { .. }));
             self.sweeper.sweep_if_due(metadata.jobs(), has_tasks);
         }
         let is_witness = metadata.node(me).is_some_and(|it| it.state == NodeState::Witness);
@@ -120,7 +109,7 @@ impl Launcher {
             .map(|node| node.id)
             .filter(|node| *node == me || !self.probes.is_unreachable(*node))
             .collect();
-        let running: Vec<_> = self.workers.iter().map(|(running, _)| *running).collect();
+        let running: Vec<_> = self.workers.tasks().collect();
         let waiting = waiting(metadata.jobs())?;
         let outlook = Outlook {
             me,
@@ -151,29 +140,19 @@ impl Launcher {
                 }
             }
             Action::Start(running) => self.start(running, outlook),
-            Action::Stop(running) => self.end(running),
+            Action::Stop(running) => self.workers.terminate(running),
         }
         Ok(())
     }
 
-    #[allow(unsafe_code)]
-    fn end(&self, running: Running) {
-        for (_, worker) in self.workers.iter().filter(|(it, _)| *it == running) {
-            if let Ok(pid) = worker.pid() {
-                // SAFETY: a live child of the postmaster, by its handle.
-                unsafe { libc::kill(pid, libc::SIGTERM) };
-            }
-        }
-    }
-
     /// Starts a worker. If none is free, the job waits; a worker that is only waiting itself is ended to make room.
     fn start(&mut self, running: Running, outlook: &Outlook<'_>) {
-        if let Some(worker) = job::start(running) {
-            return self.workers.push((running, worker));
+        if self.workers.start(running, job::describe) {
+            return;
         }
         self.full_since = Some(Instant::now());
         match makes_room(outlook, running) {
-            Some(waiting) => self.end(waiting),
+            Some(waiting) => self.workers.terminate(waiting),
             None if self.logged_full.replace(running.job) != Some(running.job) => {
                 warning!(
                     "shardman: job {} waits for a free background worker; more max_worker_processes let more be done at a time",

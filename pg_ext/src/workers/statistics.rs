@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use pg::relation::qualified_name;
 use pg::strings::text_of;
 use pg::{Report, transaction};
-use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -23,7 +22,7 @@ const TYPE: &str = "shardman statistics worker";
 #[derive(Default)]
 pub struct Refresher {
     checked: Option<Instant>,
-    worker: Option<DynamicBackgroundWorker>,
+    worker: worker::Workers<()>,
 }
 
 impl Refresher {
@@ -32,13 +31,14 @@ impl Refresher {
         let period = Duration::from_secs(setting(c"autovacuum_naptime").parse().unwrap_or(60));
         let is_on = [c"autovacuum", c"track_counts"].iter().all(|name| setting(name) == "on");
         let is_due = self.checked.is_none_or(|checked| checked.elapsed() >= period);
-        if !is_on || !is_due || self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok()) {
+        self.worker.reap();
+        if !is_on || !is_due || !self.worker.is_empty() {
             return Ok(());
         }
         self.checked = Some(Instant::now());
         if !transaction::in_transaction(outdated)?.is_empty() {
             // Without a free worker it is tried again next time.
-            self.worker = worker::start(TYPE, TYPE, "shardman_statistics_main", "");
+            self.worker.start((), |()| worker::Launch::single(TYPE, "shardman_statistics_main"));
         }
         Ok(())
     }
@@ -51,12 +51,9 @@ fn setting(name: &CStr) -> String {
     unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_statistics_main(_argument: pg_sys::Datum) {
-    worker::begin_as_backend();
+pg::worker_main!(shardman_statistics_main, worker::run_dynamic(analyze_outdated));
+
+fn analyze_outdated(_argument: &str) {
     let tables = transaction::in_transaction(outdated).unwrap_or_else(|report| {
         log!("shardman: could not look for outdated statistics: {}", report.message);
         Vec::new()

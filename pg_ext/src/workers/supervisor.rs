@@ -5,9 +5,6 @@
 //! promotion.
 
 use fdw::session;
-use pg::transaction::catching_errors;
-use pg::wait::pause;
-use pgrx::prelude::*;
 
 use crate::ha::{replicas, standby};
 use crate::node::worker;
@@ -19,13 +16,7 @@ pub fn register() {
     worker::register_everywhere("shardman keeper", "shardman_keeper_main");
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_keeper_main(_argument: pg_sys::Datum) {
-    worker::run(run_supervisor);
-}
+pg::worker_main!(shardman_keeper_main, worker::run(run_supervisor));
 
 fn run_supervisor() {
     // A standby that is promoted goes on as the node's server.
@@ -36,14 +27,9 @@ fn run_supervisor() {
     let mut logs = row_log::Launcher::begin();
     let mut replicas = replicas::Launcher::begin();
     let mut standby = standby::FollowerMonitor::default();
-    while !worker::is_shutdown_requested() {
-        worker::reread_settings();
+    worker::repeat(|| {
         let rest = logs.supervise().min(replicas.supervise()).min(standby.supervise());
         session::close_unwanted_sessions();
-        catching_errors(|| {
-            pause(rest);
-            Ok(())
-        })
-        .ok();
-    }
+        Some(rest)
+    });
 }

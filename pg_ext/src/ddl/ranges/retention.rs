@@ -13,7 +13,6 @@ use pg::relation::printed_name;
 use pg::rows::{self, Required};
 use pg::transaction::in_transaction;
 use pg::{OrRaise, Report};
-use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::datum::Interval;
 use pgrx::prelude::*;
 
@@ -102,14 +101,15 @@ fn rule(
 #[derive(Default)]
 pub struct Reconciler {
     checked: Option<Instant>,
-    worker: Option<DynamicBackgroundWorker>,
+    worker: worker::Workers<()>,
     last_error: LastError,
 }
 
 impl Reconciler {
     /// Starts the worker if a range is due and this is the first active node. Called outside of transactions.
     pub fn look(&mut self, metadata: &Metadata, me: NodeId) {
-        let is_working = self.worker.as_ref().is_some_and(|worker| worker.pid().is_ok());
+        self.worker.reap();
+        let is_working = !self.worker.is_empty();
         if is_working
             || self.checked.is_some_and(|checked| checked.elapsed() < RETENTION_CHECK_INTERVAL)
         {
@@ -124,7 +124,7 @@ impl Reconciler {
         self.last_error.note("could not look for subpartitions", outcome);
         if !due.is_empty() {
             // Without a free worker it is tried again next time.
-            self.worker = worker::start(TYPE, TYPE, "shardman_retention_main", "");
+            self.worker.start((), |()| worker::Launch::single(TYPE, "shardman_retention_main"));
         }
     }
 }
@@ -138,12 +138,10 @@ struct Due {
     bounds: Vec<Option<String>>,
 }
 
+pg::worker_main!(shardman_retention_main, worker::run_dynamic(apply_retention));
+
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_retention_main(_argument: pg_sys::Datum) {
-    worker::begin_as_backend();
+fn apply_retention(_argument: &str) {
     let (all, outcome) = due();
     if let Err(report) = outcome {
         log!("shardman: could not look for subpartitions that are due: {}", report.message);

@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 use cluster::NodeId;
 use pg::Report;
 use pg::transaction::{catching_errors, in_transaction};
-use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::prelude::*;
 
 use super::{journal, local, publisher, receiver};
 use crate::catalog::{is_installed, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::node::serving;
-use crate::node::worker::{LastError, end_orphans, has_ended};
+use crate::node::worker::{LastError, Workers, end_orphans};
 use crate::settings;
 use crate::timeouts::{EMPTY_STREAM_TIMEOUT, REPLICA_LAUNCHER_INTERVAL, REPLICA_SWEEP_INTERVAL};
 use crate::txn::recovery::Unblocker;
@@ -21,7 +20,7 @@ use crate::txn::recovery::Unblocker;
 /// The replica workers of this node, and the times of the last checks.
 #[derive(Default)]
 pub struct Launcher {
-    workers: HashMap<NodeId, DynamicBackgroundWorker>,
+    workers: Workers<NodeId>,
     last_check: Option<Instant>,
     swept: Option<Instant>,
     /// The time since which each stream of this node has had no receiver.
@@ -61,9 +60,9 @@ impl Launcher {
         let is_member = my_identity_if_any()?.is_some();
         let (sources, others) =
             if is_member { in_transaction(sources)? } else { Default::default() };
-        self.workers.retain(|_, worker| !has_ended(worker));
+        self.workers.reap();
         for other in others {
-            if !self.workers.contains_key(&other) && journal::exists(other) {
+            if !self.workers.contains(other) && journal::exists(other) {
                 // In this order: a journal that is gone while something of it was applied is a loss.
                 in_transaction(|| local::reset_position(other))?;
                 journal::remove(other)?;
@@ -71,17 +70,12 @@ impl Launcher {
         }
         // A restored server would consume changes from the original's slots.
         for source in sources.into_iter().filter(|_| serving::is_confirmed()) {
-            if self.workers.contains_key(&source) {
-                continue;
-            }
-            match receiver::start(source) {
-                Some(worker) => drop(self.workers.insert(source, worker)),
-                None => {
-                    return Err(Report::new(
-                        PgSqlErrorCode::ERRCODE_INSUFFICIENT_RESOURCES,
-                        "no background worker is free for replicas; raise max_worker_processes",
-                    ));
-                }
+            if !self.workers.start(source, receiver::describe) {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_INSUFFICIENT_RESOURCES,
+                    "no background worker is free for replicas; raise max_worker_processes",
+                )
+                .hint("A change of max_worker_processes takes effect when the server restarts."));
             }
         }
         if self.swept.is_none_or(|swept| swept.elapsed() >= REPLICA_SWEEP_INTERVAL) {

@@ -8,8 +8,6 @@ use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Cutter, Malformed, messages};
 use pg::Report;
 use pg::transaction::{catching_errors, in_transaction};
-use pg::wait::pause;
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::prelude::*;
 
 use super::applier::Applier;
@@ -32,10 +30,10 @@ use crate::txn::gate;
 /// The worker's `backend_type` in `pg_stat_activity`.
 pub const TYPE: &str = "shardman replica worker";
 
-/// Starts the worker; `None` if the server has none to spare.
-pub fn start(source: NodeId) -> Option<DynamicBackgroundWorker> {
+/// Describes the worker for the replicas of a node.
+pub fn describe(source: NodeId) -> worker::Launch {
     let name = format!("shardman replicas of node {source}");
-    worker::start(&name, TYPE, "shardman_replica_main", &source.to_string())
+    worker::Launch { name, kind: TYPE, main: "shardman_replica_main", argument: source.to_string() }
 }
 
 /// Ends the worker of a node, which is started again after a moment.
@@ -64,18 +62,15 @@ fn name_for(source: NodeId) -> String {
     format!("replicas of node {source}")
 }
 
+pg::worker_main!(shardman_replica_main, worker::run_dynamic(maintain_replicas));
+
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
-    worker::begin_as_backend();
+fn maintain_replicas(argument: &str) {
     // Cluster-wide snapshots need not hold up these commits, which repeat those of another node.
     gate::exempt_process();
     // The journal has everything that a crash would lose.
-    // SAFETY: only this process's main thread uses the variable.
-    unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
-    let Ok(source) = BackgroundWorker::get_extra().parse().map(NodeId) else { return };
+    worker::commit_asynchronously();
+    let Ok(source) = argument.parse().map(NodeId) else { return };
     let name = CString::new(name_for(source)).unwrap_or_default();
     // SAFETY: `name` is a C string, which the function copies.
     unsafe { pg_sys::pgstat_report_appname(name.as_ptr()) };
@@ -93,10 +88,7 @@ pub extern "C-unwind" fn shardman_replica_main(_argument: pg_sys::Datum) {
         });
         match last_error.note(&format!("could not keep replicas of node {source}"), received) {
             Some(()) => return,
-            None => drop(catching_errors(|| {
-                pause(REPLICA_WORKER_RETRY_INTERVAL);
-                Ok(())
-            })),
+            None => worker::idle(REPLICA_WORKER_RETRY_INTERVAL),
         }
     }
 }

@@ -9,9 +9,7 @@ use cluster::row_log::{Accepted, RowLogCommand, RowLogId, RowLogPosition, Settle
 use cluster::txn::TransactionName;
 use pg::relation::owner_of;
 use pg::transaction::{catching_errors, check_deferred, defer_constraints, in_transaction};
-use pg::wait::pause;
 use pg::{Report, clock, session, transaction};
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -43,29 +41,25 @@ const BATCH_ENTRIES: usize = 100;
 /// The position is reported at once when it has advanced by this many entries.
 const REPORT_ENTRIES: u64 = 500;
 
-/// Starts the worker of a log; `None` if the server has none to spare.
-pub fn start(log: RowLogId) -> Option<DynamicBackgroundWorker> {
+/// Describes the worker for a log.
+pub fn describe(log: RowLogId) -> worker::Launch {
     let name = format!("shardman log {log}");
-    worker::start(&name, TYPE, "shardman_row_log_main", &log.to_string())
+    worker::Launch { name, kind: TYPE, main: "shardman_row_log_main", argument: log.to_string() }
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
-    worker::begin_as_backend();
+pg::worker_main!(shardman_row_log_main, worker::run_dynamic(apply_log));
+
+fn apply_log(argument: &str) {
     // A snapshot of the cluster is not about what was committed elsewhere.
     gate::exempt_process();
-    // SAFETY: the worker's own variable: the log has everything that a crash
-    // would lose.
-    unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
-    let Ok(log) = BackgroundWorker::get_extra().parse().map(RowLogId) else { return };
+    // The log has everything that a crash would lose.
+    worker::commit_asynchronously();
+    let Ok(log) = argument.parse().map(RowLogId) else { return };
     let Some(slot) = progress::slot(log) else { return };
     let mut applier =
         Applier { log, slot, seen: RowLogPosition::default(), reported: None, last_error: None };
     let begun = catching_errors(|| {
-        lock(log);
+        worker::lock_task(LOCK_CLASS, log.0, 0);
         Ok(())
     })
     .and_then(|()| in_transaction(|| position::applied(log)));
@@ -76,27 +70,6 @@ pub extern "C-unwind" fn shardman_row_log_main(_argument: pg_sys::Datum) {
     slot.worker.store(session::process_id(), Ordering::Release);
     while applier.pass() {}
     slot.worker.store(0, Ordering::Release);
-}
-
-/// Waits until no other worker of this server has the log: one whose launcher was
-/// lost.
-#[allow(unsafe_code)]
-fn lock(log: RowLogId) {
-    // SAFETY: a guarded call that answers to SIGTERM; the lock is this process's
-    // until it ends.
-    unsafe {
-        let tag = pg_sys::LOCKTAG {
-            locktag_field1: pg_sys::MyDatabaseId.to_u32(),
-            locktag_field2: log.0,
-            locktag_field3: 0,
-            locktag_field4: LOCK_CLASS,
-            locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
-            locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
-        };
-        pg_sys::StartTransactionCommand();
-        pg_sys::LockAcquire(&raw const tag, pg_sys::ExclusiveLock as i32, true, false);
-        pg_sys::CommitTransactionCommand();
-    }
 }
 
 struct Applier {
@@ -123,11 +96,7 @@ impl Applier {
                     None => report.message.clone(),
                 };
                 self.report_error(Some(message));
-                catching_errors(|| {
-                    pause(ROW_LOG_APPLY_RETRY_INTERVAL);
-                    Ok(())
-                })
-                .ok();
+                worker::idle(ROW_LOG_APPLY_RETRY_INTERVAL);
                 true
             }
         }

@@ -8,7 +8,6 @@ use cluster::row_log::RowLogId;
 use pg::rows::select;
 use pg::transaction::{catching_errors, in_transaction};
 use pg::{Report, clock};
-use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -17,7 +16,7 @@ use super::{applier, progress};
 use crate::catalog;
 use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::log_client;
-use crate::node::worker::{LastError, end_orphans, has_ended};
+use crate::node::worker::{LastError, Workers, end_orphans};
 use crate::timeouts::{
     ROW_LOG_BLOCKER_CHECK_INTERVAL, ROW_LOG_IDLE_BLOCKER_TIMEOUT, ROW_LOG_LAUNCH_INTERVAL,
 };
@@ -29,7 +28,7 @@ const BLOCKED_AFTER_MS: u64 = 100;
 /// The supervisor's state for the appliers of row logs.
 #[derive(Default)]
 pub struct Launcher {
-    workers: HashMap<RowLogId, DynamicBackgroundWorker>,
+    workers: Workers<RowLogId>,
     /// Since when each process has been blocking an applier.
     blocking_since: HashMap<i32, Instant>,
     checked_at: Option<Instant>,
@@ -69,7 +68,7 @@ impl Launcher {
             Response::RowLogs(view) => view,
             other => return Err(unexpected(other)),
         };
-        self.workers.retain(|_, worker| !has_ended(worker));
+        self.workers.reap();
         let logs: Vec<_> = view.logs.iter().map(|log| log.id).collect();
         progress::retain_slots(&logs);
         // A node that joins is given the rows of the tables and the position that goes with them.
@@ -77,17 +76,12 @@ impl Launcher {
             return Ok(());
         }
         for log in logs {
-            if self.workers.contains_key(&log) {
-                continue;
-            }
-            match applier::start(log) {
-                Some(worker) => drop(self.workers.insert(log, worker)),
-                None => {
-                    return Err(Report::new(
-                        PgSqlErrorCode::ERRCODE_INSUFFICIENT_RESOURCES,
-                        "no background worker is free for a log; raise max_worker_processes",
-                    ));
-                }
+            if !self.workers.start(log, applier::describe) {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_INSUFFICIENT_RESOURCES,
+                    "no background worker is free for a log; raise max_worker_processes",
+                )
+                .hint("A change of max_worker_processes takes effect when the server restarts."));
             }
         }
         Ok(())
@@ -97,8 +91,8 @@ impl Launcher {
     #[allow(unsafe_code)]
     fn cancel_blockers(&mut self) -> Result<(), Report> {
         let mut blockers = Vec::new();
-        for log in self.workers.keys() {
-            let Some(slot) = progress::slot(*log) else { continue };
+        for log in self.workers.tasks() {
+            let Some(slot) = progress::slot(log) else { continue };
             let since = slot.busy_since.load(Ordering::Acquire);
             let worker = slot.worker.load(Ordering::Acquire);
             if since == 0 || worker == 0 || clock::now().saturating_sub(since) < BLOCKED_AFTER_MS {

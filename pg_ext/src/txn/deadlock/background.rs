@@ -46,21 +46,15 @@ pub fn register() {
     worker::register("shardman deadlock detector", "shardman_deadlock_main");
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_deadlock_main(_argument: pg_sys::Datum) {
-    worker::run(detect_deadlocks);
-}
+pg::worker_main!(shardman_deadlock_main, worker::run(detect_deadlocks));
 
 fn detect_deadlocks() {
     let mut observers = Observers::default();
     let mut known = HashMap::new();
-    let mut logged = Vec::new();
+    let mut logged = worker::LastWarnings::default();
     let mut last_wait = Instant::now();
-    while worker::wait(DEADLOCK_POLL_INTERVAL) {
-        worker::reread_settings();
+    worker::idle(DEADLOCK_POLL_INTERVAL);
+    worker::repeat(|| {
         // Connections are opened at half the timeout, to be ready for the search.
         let timeout = deadlock_timeout();
         let waits = long_waits(timeout / 2);
@@ -78,7 +72,7 @@ fn detect_deadlocks() {
             .map(|(wait, _)| wait)
             .collect();
         if !is_any_due(&mut known, &waits) {
-            continue;
+            return Some(DEADLOCK_POLL_INTERVAL);
         }
         let Search { errors, is_during_ddl } = search(&mut observers).unwrap_or_else(|report| {
             let errors = vec![format!("could not look for deadlocks: {}", report.message)];
@@ -90,12 +84,9 @@ fn detect_deadlocks() {
                 .values_mut()
                 .for_each(|known| *known = Recheck { due, pause: DEADLOCK_RECHECK_INTERVAL });
         }
-        // A repeated error is logged once.
-        if errors != logged {
-            errors.iter().for_each(|error| warning!("shardman: {error}"));
-            logged = errors;
-        }
-    }
+        logged.note(errors);
+        Some(DEADLOCK_POLL_INTERVAL)
+    });
 }
 
 #[allow(unsafe_code)]

@@ -46,21 +46,16 @@ pub fn register() {
     worker::register("shardman recovery worker", "shardman_recovery_main");
 }
 
-#[allow(missing_docs, unsafe_code)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_recovery_main(_argument: pg_sys::Datum) {
-    worker::run(recover);
-}
+pg::worker_main!(shardman_recovery_main, worker::run(recover));
 
 fn recover() {
     let mut sessions = Sessions::default();
-    let mut logged = Vec::new();
+    let mut logged = worker::LastWarnings::default();
     let mut passes = Passes::default();
     // The closing of a gate may wait for what is finished here.
     gate::exempt_process();
-    while worker::wait(RECOVERY_INTERVAL) {
-        worker::reread_settings();
+    worker::idle(RECOVERY_INTERVAL);
+    worker::repeat(|| {
         let (begun, at_this_pass) = (Instant::now(), gate::last_incident());
         // Unwinding is harmless: an error ends the process, which is restarted.
         let done = BackgroundWorker::transaction(AssertUnwindSafe(|| {
@@ -83,10 +78,7 @@ fn recover() {
             }
             Err(report) => vec![format!("recovery did not look everywhere: {}", report.message)],
         };
-        // A repeated error is logged once, not every two seconds.
-        if errors != logged {
-            errors.iter().for_each(|error| warning!("shardman: {error}"));
-            logged = errors;
-        }
-    }
+        logged.note(errors);
+        Some(RECOVERY_INTERVAL)
+    });
 }

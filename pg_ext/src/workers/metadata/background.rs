@@ -20,13 +20,7 @@ pub fn register() {
     worker::register("shardman metadata worker", "shardman_worker_main");
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn shardman_worker_main(_argument: pg_sys::Datum) {
-    worker::run(serve_log);
-}
+pg::worker_main!(shardman_worker_main, worker::run(serve_log));
 
 fn serve_log() {
     let (mut wake_up, ring) = match WakeUp::new() {
