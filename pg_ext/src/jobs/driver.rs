@@ -214,10 +214,11 @@ impl JobDriver {
         match failed {
             None => Ok(()),
             Some((node, task)) => {
-                let (code, message) = errors::from_line(&task.detail);
+                let mut report = errors::from_line(&task.detail);
                 let name = self.metadata.node(*node).map(|node| node.name.clone());
                 let name = name.unwrap_or_else(|| format!("node {node}"));
-                Err(Report::new(code, format!("{name}: {message}")))
+                report.message = format!("{name}: {}", report.message);
+                Err(report)
             }
         }
     }

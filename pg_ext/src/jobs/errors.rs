@@ -5,22 +5,29 @@ use pgrx::prelude::*;
 
 /// Precedes the SQLSTATE at the end of a message.
 const CODE: &str = " (SQLSTATE ";
+/// Precedes the hint. The hint stands before the SQLSTATE, so that version 0.2.0 reads it as part of the message.
+const HINT: &str = " (HINT: ";
 
 /// Formats an error as the one line that the metadata log keeps.
 pub fn line(report: &Report) -> String {
     let detail = report.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     let code = pg::SqlState::from_packed(report.code as i32);
     let code = code.as_str();
-    format!("{}{detail}{CODE}{code})", report.message)
+    let hint = report.hint.as_ref().map_or(String::new(), |hint| format!("{HINT}{hint})"));
+    format!("{}{detail}{hint}{CODE}{code})", report.message)
 }
 
-/// Splits the result of [`line()`] into SQLSTATE and message.
-pub fn from_line(line: &str) -> (PgSqlErrorCode, String) {
+/// Splits the result of [`line()`] into SQLSTATE, message and hint. The detail remains part of the message.
+pub fn from_line(line: &str) -> Report {
     let unknown = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
-    let Some((message, rest)) = line.rsplit_once(CODE) else { return (unknown, line.to_owned()) };
+    let Some((message, rest)) = line.rsplit_once(CODE) else { return Report::new(unknown, line) };
     let code = pg::SqlState::parse(rest.trim_end_matches(')'));
     let code = code.map_or(unknown, |code| PgSqlErrorCode::from(code.packed()));
-    (code, message.to_owned())
+    match message.strip_suffix(')').and_then(|it| it.rsplit_once(HINT)) {
+        // A hint that another SQLSTATE follows belongs to the quoted error of another job.
+        Some((message, hint)) if !hint.contains(CODE) => Report::new(code, message).hint(hint),
+        _ => Report::new(code, message),
+    }
 }
 
 /// Whether a retry may succeed: a node or the leader was unreachable, or another transaction conflicted.

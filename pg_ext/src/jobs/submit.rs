@@ -143,10 +143,9 @@ fn wait_or_cancel(id: JobId) -> Result<(), Report> {
             format!("job {id} was canceled"),
         )),
         _ => {
-            let (code, message) = errors::from_line(&job.message);
-            Err(Report::new(code, message)
-                .detail(format!("The statement ran as job {id}."))
-                .hint("Look at shardman.cmd_log."))
+            let mut report = errors::from_line(&job.message);
+            report.hint.get_or_insert_with(|| "Look at shardman.cmd_log.".into());
+            Err(report.detail(format!("The statement ran as job {id}.")))
         }
     }
 }
