@@ -70,6 +70,19 @@ pub fn create_wait_event_set(events: i32) -> *mut pg_sys::WaitEventSet {
     }
 }
 
+/// Returns the number of the wait event with this name. Before PostgreSQL 17 all extensions share one event.
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+pub fn register_wait_event(_name: &std::ffi::CStr) -> u32 {
+    pg_sys::PG_WAIT_EXTENSION
+}
+
+/// Returns the number of the wait event with this name. Needs shared memory, takes an LWLock and may raise an error.
+#[cfg(not(any(feature = "pg15", feature = "pg16")))]
+pub fn register_wait_event(name: &std::ffi::CStr) -> u32 {
+    // SAFETY: `name` is a C string, which PostgreSQL copies.
+    unsafe { pg_sys::WaitEventExtensionNew(name.as_ptr()) }
+}
+
 /// The wait event that `pg_stat_activity` shows. PostgreSQL 17 has named ones.
 pub const WAIT_EVENT: u32 = pg_sys::PG_WAIT_EXTENSION;
 
