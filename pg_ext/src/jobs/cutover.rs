@@ -35,7 +35,8 @@ pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
     let role = unsafe { pg_sys::get_role_oid(name.as_ptr(), true) };
     if role == pg_sys::InvalidOid {
         let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
-        return Err(Report::new(code, format!("role \"{owner}\" does not exist any more")));
+        return Err(Report::new(code, format!("role \"{owner}\" does not exist any more"))
+            .hint("A job runs as the role that submitted it. Submit it again as another role."));
     }
     Ok(role)
 }

@@ -169,6 +169,7 @@ impl JobDriver {
         serde_json::from_str(&self.job.state).map_err(|error| {
             let code = PgSqlErrorCode::ERRCODE_DATA_CORRUPTED;
             Report::new(code, format!("could not read the state of job {}", self.job.id))
+                .hint("Check that all nodes run compatible versions of shardman.")
                 .detail(error.to_string())
         })
     }

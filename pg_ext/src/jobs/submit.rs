@@ -56,7 +56,8 @@ pub fn check_read_only(kind: &JobKind) -> Result<(), Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION,
             "cannot change the schema in a read-only transaction",
-        ));
+        )
+        .hint("Run the statement in a read-write transaction."));
     }
     Ok(())
 }

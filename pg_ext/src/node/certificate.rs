@@ -23,7 +23,9 @@ fn certificate_end() -> Option<i64> {
     let unreadable = |detail: String| {
         let code = PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR;
         let message = format!("could not read the certificate \"{}\"", path.display());
-        Report::new(code, message).detail(detail)
+        Report::new(code, message)
+            .hint("Check that the file contains a certificate and that the server may read it.")
+            .detail(detail)
     };
     let text = std::fs::read(&path).map_err(|error| unreadable(error.to_string())).or_raise();
     let end = Pem::iter_from_buffer(&text).next().and_then(|pem| {

@@ -17,7 +17,9 @@ fn disk_space() -> Vec<i64> {
         Ok(spaces) => spaces.into_iter().min().map(Vec::from).unwrap_or_default(),
         Err(error) => {
             let code = PgSqlErrorCode::ERRCODE_IO_ERROR;
-            Report::new(code, format!("could not tell how much room the disk has: {error}")).raise()
+            Report::new(code, format!("could not tell how much room the disk has: {error}"))
+                .hint("Check that the server can access its data directory.")
+                .raise()
         }
     }
 }

@@ -61,6 +61,7 @@ pub fn my_identity_if_any() -> Result<Option<Rc<Identity>>, Report> {
             PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
             "could not read this server's cluster identity",
         )
+        .hint("Check the owner and the permissions of the files in the data directory.")
         .detail(detail)
     };
     let content = match std::fs::read(path) {

@@ -20,6 +20,7 @@ fn random(bytes: usize) -> Result<Vec<u8>, Report> {
     let mut random = vec![0; bytes];
     getrandom::fill(&mut random).map_err(|error| {
         Report::new(PgSqlErrorCode::ERRCODE_SYSTEM_ERROR, "could not draw a random number")
+            .hint("Check the operating system's source of random numbers.")
             .detail(error.to_string())
     })?;
     Ok(random)

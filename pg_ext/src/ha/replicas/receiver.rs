@@ -171,7 +171,8 @@ fn receive(source: NodeId) -> Result<(), Report> {
                 // The new address may ask for encryption.
                 (Some((now, _)), _) if now.connstr != member.connstr => {
                     let code = PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE;
-                    return Err(Report::new(code, "the address of the node has changed"));
+                    return Err(Report::new(code, "the address of the node has changed")
+                        .hint("No action is needed: the worker connects to the new address."));
                 }
                 (Some(_), _) => wanted = Instant::now(),
                 (None, true) if wanted.elapsed() < REPLICA_WORKER_IDLE_TIMEOUT => {}

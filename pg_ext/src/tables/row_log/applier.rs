@@ -334,6 +334,7 @@ fn waits_for_schema(why: &str) -> Report {
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "the log waits for a change of the schema",
     )
+    .hint("The log continues when this node has applied the schema change.")
     .detail(why)
 }
 

@@ -105,7 +105,8 @@ fn check(entry: &DdlEntry) -> Result<(), Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
             "a schema change in the metadata log is damaged",
-        ));
+        )
+        .hint("Check that all nodes run compatible versions of shardman."));
     }
     Ok(())
 }
