@@ -178,7 +178,8 @@ unsafe fn type_of_argument(
         pg_sys::InvalidOid => Err(Report::new(
             PgSqlErrorCode::ERRCODE_INDETERMINATE_DATATYPE,
             "could not determine the type of a value",
-        )),
+        )
+        .hint("Cast the value to the type of its column.")),
         type_oid => Ok(type_oid),
     }
 }

@@ -230,7 +230,8 @@ impl RangeColumn {
                 return Err(Report::new(
                     PgSqlErrorCode::ERRCODE_UNDEFINED_COLUMN,
                     format!("column \"{name}\" named in option \"partition_by\" does not exist"),
-                ));
+                )
+                .hint("Name a column of the table."));
             }
             pg_sys::get_atttypetypmodcoll(
                 rel,

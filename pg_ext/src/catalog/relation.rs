@@ -22,7 +22,7 @@ pub fn catalog(name: &CStr) -> Result<pg_sys::Oid, Report> {
         Report::new(
             PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
             format!("table shardman.{name} does not exist"),
-        )
+        ).detail("The extension is not installed in this database, or its installed version lacks the table.")
     })
 }
 

@@ -158,7 +158,8 @@ pub fn restart_sequence(
         None => Err(Report::new(
             PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
             "a managed sequence does not exist on this node",
-        )),
+        )
+        .detail("The catalog of this node has no entry for the sequence that is to be restarted.")),
     }
 }
 

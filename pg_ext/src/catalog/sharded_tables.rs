@@ -151,7 +151,8 @@ pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
                 "partition {} of group {} is not on node {}",
                 relocation.partition, relocation.group, relocation.source
             ),
-        ));
+        )
+        .hint("Look at shardman.parts."));
     }
     note_changed_placement()
 }

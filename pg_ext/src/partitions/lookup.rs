@@ -140,6 +140,7 @@ fn find_child(
             PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
             format!("{} has no partition {partition}", printed_name(parent)),
         )
+        .hint("Look at shardman.parts.")
     })
 }
 

@@ -97,7 +97,8 @@ pub unsafe fn before_drop(
     // SAFETY: `statement` is a valid DropStmt.
     unsafe {
         if (*statement).behavior == pg_sys::DropBehavior::DROP_CASCADE {
-            return Err(Report::not_supported("DROP INDEX CONCURRENTLY does not support CASCADE"));
+            return Err(Report::not_supported("DROP INDEX CONCURRENTLY does not support CASCADE")
+                .hint("Drop the dependent objects first, or omit CONCURRENTLY."));
         }
         check_top_level(context, c"DROP INDEX CONCURRENTLY")?;
     }

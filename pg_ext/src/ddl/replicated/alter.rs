@@ -237,4 +237,5 @@ fn keeps_copies_equal() -> Report {
         PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
         "cannot switch the triggers that keep copies of a replicated table equal",
     )
+    .hint("Enable or disable your own triggers by name.")
 }

@@ -113,7 +113,8 @@ fn move_to(schema: pg_sys::Oid, node: i32) -> Result<Option<i64>, Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("schema \"{name}\" is on node {node} already"),
-        ));
+        )
+        .hint("To move the schema, name another node."));
     }
     if registry()?.placement(home.group).is_none() {
         lock_ddl()?;
