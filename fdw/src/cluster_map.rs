@@ -253,10 +253,7 @@ pub trait ClusterMap: Sync {
 
     /// The identifier of part `n` of the local transaction `xid`, which has
     /// these participants; `None` for a server that a user created by hand.
-    fn gid(&self, xid: u64, n: u32, _participants: &[Option<NodeId>]) -> String {
-        let node = self.local_node().map_or(0, |n| n.0);
-        format!("sc_{node}_{xid}_{n}")
-    }
+    fn gid(&self, xid: u64, n: u32, participants: &[Option<NodeId>]) -> Result<String, Report>;
 
     /// Whether a transaction that is being rolled back may roll its prepared
     /// parts back too. If not, another process finishes them. Called in ABORT:

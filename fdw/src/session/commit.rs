@@ -211,13 +211,13 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
     }
     let gid = |n: usize| match cluster_map::map() {
         Some(map) => map.gid(xid, n as u32, &nodes),
-        None => format!("sc_0_{xid}_{n}_{}", pg::session::process_id()),
+        None => Ok(format!("sc_0_{xid}_{n}_{}", pg::session::process_id())),
     };
     let mut prepared = Vec::with_capacity(writers.len());
     for (n, slot) in writers.iter().enumerate() {
         let session = slot.lease()?;
         let name = session.name.to_string();
-        prepared.push(PreparedParticipant { node: session.node, name, gid: gid(n) });
+        prepared.push(PreparedParticipant { node: session.node, name, gid: gid(n)? });
     }
     if let Some(map) = cluster_map::map() {
         map.record_decision(&prepared)?;
@@ -262,6 +262,7 @@ fn not_ended(node: &str, sql: &str) -> Error {
         PgSqlErrorCode::ERRCODE_TRANSACTION_ROLLBACK,
         format!("the transaction on node \"{node}\" was rolled back at {command}"),
     )
+    .detail("An earlier statement of the transaction had failed on that node.")
     .into()
 }
 

@@ -233,16 +233,22 @@ impl ClusterMap for Catalogs {
         counters::note_end(how);
     }
 
-    fn gid(&self, xid: u64, number: u32, participants: &[Option<NodeId>]) -> String {
-        let coordinator = self.local_node().unwrap_or(NodeId(0));
+    fn gid(
+        &self,
+        xid: u64,
+        number: u32,
+        participants: &[Option<NodeId>],
+    ) -> Result<String, Report> {
+        // Recovery asks the coordinator that the name gives, so an unreadable identity must not count as none.
+        let coordinator = identity::my_identity_if_any()?.map_or(NodeId(0), |own| own.node_id);
         let transaction =
             TransactionName { coordinator, incarnation: incarnation::current_incarnation(), xid };
         let nodes: Vec<_> = participants.iter().flatten().copied().collect();
         let gid = Gid::new(transaction, number, &nodes);
-        match schema_change::prepared_under() {
+        Ok(match schema_change::prepared_under() {
             Some(token) => gid.under(token).to_string(),
             None => gid.to_string(),
-        }
+        })
     }
 
     fn record_decision(&self, participants: &[PreparedParticipant]) -> Result<(), Report> {
