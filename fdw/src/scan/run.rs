@@ -105,6 +105,7 @@ impl Run {
                 PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
                 "the remote transaction that a scan was reading in has ended",
             )
+            .hint("Roll back, and run the transaction again.")
             .into()),
         }
     }

@@ -216,6 +216,7 @@ impl Session {
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("the transaction on node \"{}\" is already ending", self.name),
             )
+            .detail("A statement needed the node after the commit or rollback there had begun.")
             .into());
         }
         let level = transaction::nest_level();

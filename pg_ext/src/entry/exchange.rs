@@ -60,7 +60,8 @@ pub unsafe extern "C-unwind" fn exchanged_wrapper(
     let refusal = || -> Result<pg_sys::Datum, Report> {
         Err(Report::not_supported(
             "cannot call exchanged() outside of a statement from another node",
-        ))
+        )
+        .detail("Nodes call this function to run parts of a statement."))
     };
     // SAFETY: PostgreSQL calls it as a function; no destructor is live here.
     unsafe { pg::callback(|| Ok(refusal()?)) }
@@ -84,6 +85,7 @@ fn id_of(exchange: &str) -> u64 {
     let wrong = || {
         let invalid = PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE;
         Report::new(invalid, format!("there is no exchange \"{exchange}\""))
+            .detail("The name of an exchange is a hexadecimal number.")
     };
     u64::from_str_radix(exchange, 16).map_err(|_| wrong()).or_raise()
 }
@@ -102,6 +104,7 @@ fn kept_rows(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "only nodes may fetch rows that are exchanged",
         )
+        .detail("Nodes call this function to run parts of a statement.")
         .raise()
     }
     let tablespaces: Vec<u32> = tablespaces.into_iter().map(|oid| oid as u32).collect();

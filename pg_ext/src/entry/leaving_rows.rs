@@ -27,6 +27,7 @@ fn before_update(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "only nodes of the cluster may run triggers of leaving rows",
         )
+        .detail("Nodes call this function to run parts of a statement.")
         .raise()
     }
     // SAFETY: both are rows of one table, as declared; what the executor sets up for a

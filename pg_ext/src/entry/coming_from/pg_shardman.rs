@@ -88,7 +88,8 @@ fn check_owner_on(node: NodeId, relation: &str) -> Result<(), Report> {
         return Ok(());
     }
     let code = PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE;
-    Err(Report::new(code, format!("must be owner of table {relation}")))
+    Err(Report::new(code, format!("must be owner of table {relation}"))
+        .hint("Call the function as the table's owner."))
 }
 
 /// For `wipe_state()`: drops a table that a move has filled half-way, or resets a partition's replica identity. `name`

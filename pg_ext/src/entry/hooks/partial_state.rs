@@ -72,7 +72,8 @@ fn transition_type(aggregate: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
         let tuple = pg_sys::SearchSysCache1(cache, pg_sys::Datum::from(aggregate));
         if tuple.is_null() {
             let missing = PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION;
-            return Err(Report::new(missing, "an aggregate function does not exist"));
+            return Err(Report::new(missing, "an aggregate function does not exist")
+                .detail("It may have been dropped while the statement was planned."));
         }
         let mut is_null = false;
         let value = pg_sys::SysCacheGetAttr(cache, tuple, TRANSITION_TYPE, &raw mut is_null);
@@ -112,6 +113,7 @@ pub unsafe fn stop_before_final_functions(planned: *mut pg_sys::PlannedStmt) -> 
 fn no_aggregate() -> Report {
     let wrong = PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED;
     Report::new(wrong, "cannot return the state of an aggregate that the plan does not compute")
+        .detail("The plan on this node has no aggregation that can return partial results.")
 }
 
 #[allow(missing_docs)]

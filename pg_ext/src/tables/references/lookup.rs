@@ -335,4 +335,5 @@ fn not_sharded() -> Report {
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "could not check a foreign key: one of its tables is not sharded on this node",
     )
+    .hint("Run the statement again. If it still fails, look at shardman.health().")
 }

@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 use raft::RaftError;
 
 use crate::catalog::registry;
-use crate::node::log_client::log_error;
+use crate::node::log_client::{log_error, unexpected_answer};
 
 /// The error for an entry or command that the log has refused.
 pub fn refused(refusal: RowLogRefusal) -> Report {
@@ -87,9 +87,5 @@ pub fn no_majority(error: RaftError, what: &str) -> Report {
 
 /// The error for a response that does not match its request.
 pub fn unexpected(what: impl std::fmt::Debug) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-        "the metadata worker gave an unexpected answer",
-    )
-    .detail(format!("It was {what:?}."))
+    unexpected_answer().detail(format!("It was {what:?}."))
 }

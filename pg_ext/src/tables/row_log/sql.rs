@@ -57,7 +57,8 @@ fn add(name: &str) -> Result<(), Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_NAME,
             "the name of a log has 1 to 63 bytes",
-        ));
+        )
+        .hint("Choose a name of that length."));
     }
     if local_view()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
         return Ok(());

@@ -30,7 +30,8 @@ pub fn bounds_of(sequence: &ManagedSequence) -> Result<SequenceBounds, Report> {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
                 format!("sequence with OID {} does not exist", sequence.rel.to_u32()),
-            ));
+            )
+            .detail("It may have been dropped by another transaction."));
         }
         let row: *const SequenceRow = pg_sys::GETSTRUCT(tuple).cast();
         let bounds = SequenceBounds {

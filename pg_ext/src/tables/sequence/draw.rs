@@ -225,12 +225,7 @@ pub fn propose(command: MetadataCommand) -> Result<Option<SequenceBlock>, Report
             }) => {
                 return Ok(None);
             }
-            Ok(_) => {
-                return Err(Report::new(
-                    PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-                    "the metadata worker gave an unexpected answer",
-                ));
-            }
+            Ok(_) => return Err(log_client::unexpected_answer()),
             // A block whose answer was lost only leaves a gap.
             Err(report)
                 if attempt < ATTEMPTS

@@ -33,6 +33,7 @@ fn forget_sequence_block(id: i64) {
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "only nodes of the cluster may call shardman.forget_sequence_block()",
         )
+        .hint("Use setval() or ALTER SEQUENCE to change the next value.")
         .raise();
     }
     blocks::discard(SequenceId(id as u64));

@@ -164,4 +164,5 @@ fn statement(kept_in: Oid, place: i32, width: usize) -> Result<String, Report> {
 /// The error for a direct call of a function that only plans may call.
 pub fn for_plans_only() -> Report {
     Report::not_supported("this function is for the plans of shardman only")
+        .hint("Query the table by its unique columns instead.")
 }
