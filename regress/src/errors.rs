@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// SQLSTATE, its names in the source, and what to do about it. Of those without advice the
 /// messages are left out: they are PostgreSQL's own, or come from a node that does what it should not.
@@ -78,7 +78,7 @@ const STATES: &[(&str, &[&str], &str)] = &[
         &["T_R_DEADLOCK_DETECTED"],
         "Run the transaction again. `shardman.lock_graph` shows who waits for whom.",
     ),
-    ("42501", &["INSUFFICIENT_PRIVILEGE"], "The role lacks a right."),
+    ("42501", &["INSUFFICIENT_PRIVILEGE"], "The role lacks a privilege."),
     ("42601", &["SYNTAX_ERROR"], "The statement cannot be read."),
     ("42602", &["INVALID_NAME"], "A name is impossible."),
     ("42701", &["DUPLICATE_COLUMN"], ""),
@@ -110,9 +110,13 @@ const STATES: &[(&str, &[&str], &str)] = &[
         &["OBJECT_NOT_IN_PREREQUISITE_STATE", "WRONG_STATE"],
         "Something has to be done or to happen first.",
     ),
-    ("55006", &["OBJECT_IN_USE"], "Somebody is at it: wait, or stop the other."),
+    (
+        "55006",
+        &["OBJECT_IN_USE"],
+        "Another session or job is using the object. Wait for it, or stop it.",
+    ),
     ("55P03", &["LOCK_NOT_AVAILABLE"], "As PostgreSQL has it, for locks on all nodes."),
-    ("57014", &["QUERY_CANCELED"], "Somebody has canceled it."),
+    ("57014", &["QUERY_CANCELED"], "The statement or job was canceled."),
     ("57P01", &["ADMIN_SHUTDOWN"], "The server is shutting down."),
     ("57P02", &["CRASH_SHUTDOWN"], ""),
     (
@@ -304,29 +308,46 @@ fn errors(source: &str) -> Vec<(&str, Message)> {
             }
         }
     }
+    // These functions put "cannot" before their argument.
+    let own = source.contains("fn refused(what: &str)").then_some("refused(");
+    for call in own.into_iter().chain(["refused_for_replicated("]) {
+        for (at, _) in source.match_indices(call) {
+            let open = at + call.len() - 1;
+            let arguments = source[open + 1..closing(source, open)].replacen('"', "\"cannot ", 1);
+            note("FEATURE_NOT_SUPPORTED", open, &arguments);
+        }
+    }
     found
 }
 
-fn read(folder: &Path, found: &mut BTreeMap<String, BTreeSet<Message>>) {
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if PLANNERS.iter().any(|planner| path.ends_with(planner)) {
-            continue;
-        }
-        if path.is_dir() {
-            read(&path, found);
-            continue;
-        }
-        for (state, message) in errors(&fs::read_to_string(&path).unwrap()) {
-            found.entry(state.to_owned()).or_default().insert(message);
+/// The messages of a file's errors with 0A000.
+pub fn refusals(source: &str) -> Vec<String> {
+    let refusals = errors(source).into_iter().filter(|it| it.0 == "FEATURE_NOT_SUPPORTED");
+    refusals.map(|(_, error)| error.message).collect()
+}
+
+/// The path and text of each source file that may raise errors.
+pub fn sources() -> Vec<(PathBuf, String)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut pending = Vec::from(["pg_ext/src", "fdw/src", "pg/src"].map(|it| root.join(it)));
+    let mut sources = Vec::new();
+    while let Some(path) = pending.pop() {
+        if path.is_file() {
+            let source = fs::read_to_string(&path).unwrap();
+            sources.push((path, source));
+        } else if !PLANNERS.iter().any(|planner| path.ends_with(planner)) {
+            pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
         }
     }
+    sources
 }
 
 fn print() -> String {
-    let mut named = BTreeMap::new();
-    for source in ["pg_ext/src", "fdw/src", "pg/src"] {
-        read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(source), &mut named);
+    let mut named = BTreeMap::<String, BTreeSet<Message>>::new();
+    for (_, source) in sources() {
+        for (state, message) in errors(&source) {
+            named.entry(state.to_owned()).or_default().insert(message);
+        }
     }
     for (file, state) in TYPES {
         let source =

@@ -29,6 +29,8 @@ mod keys;
 #[cfg(test)]
 mod layers;
 mod like_users;
+#[cfg(test)]
+mod limits;
 pub mod linearizability;
 #[cfg(test)]
 mod links;

@@ -51,6 +51,7 @@ mod joining;
 mod kept_plans;
 mod key_expressions;
 mod large_objects;
+mod limits;
 mod linearizability;
 mod lost_coordinator;
 mod maintenance;
