@@ -4,15 +4,15 @@
 use std::ffi::CString;
 
 use cluster::NodeId;
-use fdw::session;
 use pg::lists::cells;
 use pg::strings::text_of;
-use pg::{OrRaise, Report, compat, rows};
+use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
 use crate::ddl::propagation::broadcast::{fill, not_in_a_function, rows_on};
 use crate::node::identity::my_identity;
+use crate::rpc::query::Query;
 
 #[allow(unsafe_code)]
 #[allow(missing_docs)]
@@ -56,8 +56,7 @@ fn columns_on(node: NodeId, statement: &str) -> Result<Vec<(String, String)>, Re
         return columns_here(statement);
     }
     let sql = "SELECT name, type FROM shardman.query_columns($1, $2)";
-    let remote = session::for_node(node)?;
-    rows::parse_all(&remote.query(sql, &[Some(&node.to_string()), Some(statement)])?)
+    Query::new(sql, &[&node, &statement]).ask(node)?.all()
 }
 
 /// The column names and types of the last command in `statement` that returns rows.

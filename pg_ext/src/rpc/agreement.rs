@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Instant;
 
-use fdw::session;
 use pg::compat::TEXT_SEARCH_CONFIGURATIONS;
 use pg::{Report, syscache};
 use pgrx::datum::DatumWithOid;
@@ -16,6 +15,7 @@ use pgrx::pg_sys::SysCacheIdentifier::{
 use pgrx::prelude::*;
 
 use super::peers;
+use super::query::Query;
 use crate::catalog::queries;
 use crate::timeouts::REMOTE_DIGEST_LIFETIME;
 
@@ -121,11 +121,11 @@ fn common_remote_digest(named: Named) -> Result<Option<String>, Report> {
     }
     let mut digests = Vec::new();
     for node in peers::others()? {
-        let rows = session::for_node(node)?.query(
-            "SELECT shardman.definition_digest($1, $2)",
-            &[Some(named.0), Some(named.1.as_str())],
-        )?;
-        digests.push(rows.into_iter().flatten().next().flatten());
+        digests.push(
+            Query::call("definition_digest", &[&named.0, &named.1])
+                .ask(node)?
+                .one::<Option<String>>()?,
+        );
     }
     digests.dedup();
     let digest = if digests.len() == 1 { digests.remove(0) } else { None };

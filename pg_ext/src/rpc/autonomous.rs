@@ -4,16 +4,15 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
-use cluster::metadata::NodeRecord;
 use fdw::session::{AutonomousConnection as Connection, Login};
 use pg::json::to_json;
 use pg::rows::TextRow;
 use pg::{Report, session};
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::node_session::{APPLY, EFFECTIVE_USER};
-use crate::catalog::Member;
+use super::query::{Argument, Query, Reply};
+use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::credential::credentials;
 use crate::node::identity::my_identity;
@@ -25,13 +24,8 @@ pub struct AutonomousConnection {
 }
 
 impl AutonomousConnection {
-    /// Logs in as the address says; by default as the user who asks.
-    pub fn open(address: &Address) -> Result<Self, Report> {
-        Self::open_within(address, None)
-    }
-
-    /// Logs in as [`Self::open`] does. `timeout` applies to the login and to each query.
-    pub fn open_within(address: &Address, timeout: Option<Duration>) -> Result<Self, Report> {
+    /// Logs in as the address says; by default as the current user. `timeout` applies to the login and to each query.
+    pub fn as_user(address: &Address, timeout: Option<Duration>) -> Result<Self, Report> {
         let user = address.user.clone().unwrap_or_else(session::current_user);
         let mut passwords: Vec<_> = address.password.clone().into_iter().collect();
         if user.as_bytes() == NODE_ROLE.to_bytes() {
@@ -43,22 +37,24 @@ impl AutonomousConnection {
 
     /// Logs in to a member as the node role, and makes sure that it is that member: a restored cluster
     /// has the credential and the addresses of its original.
-    pub fn open_member_session(member: &Member) -> Result<Self, Report> {
-        Self::checked(member, None)
-    }
-
-    /// Logs in as [`Self::open_member_session`] does. `timeout` applies to the login and to each query.
-    pub fn open_member_session_within(member: &Member, timeout: Duration) -> Result<Self, Report> {
-        Self::checked(member, Some(timeout))
-    }
-
-    fn checked(member: &Member, timeout: Option<Duration>) -> Result<Self, Report> {
-        let mut session = Self::as_node_role(&member.connstr, &member.name, timeout)?;
+    pub fn to_member(
+        member: &Member,
+        timeout: impl Into<Option<Duration>>,
+    ) -> Result<Self, Report> {
+        let mut session = Self::to_server(&member.connstr, &member.name, timeout)?;
         session.check_member(member)?;
         if member.id == my_identity()?.node_id {
             session.check_is_here()?;
         }
         Ok(session)
+    }
+
+    /// Connections to the other active members but `except`, with their names.
+    pub fn to_others(except: Option<NodeId>) -> Result<Vec<(String, Self)>, Report> {
+        let (me, registry) = (my_identity()?.node_id, registry()?);
+        let is_wanted = |it: &&Member| it.is_active && it.id != me && Some(it.id) != except;
+        let others = registry.members().iter().filter(is_wanted);
+        others.map(|other| Ok((other.name.clone(), Self::to_member(other, None)?))).collect()
     }
 
     /// Whether the other end takes part in the metadata log. Until it does it may be an old backup at
@@ -69,7 +65,8 @@ impl AutonomousConnection {
 
     /// The other end's state in `shardman.raft_status`, unless it takes part in the metadata log.
     fn state_outside_the_log(&mut self) -> Result<Option<String>, Report> {
-        let state = self.value("SELECT state FROM shardman.local_raft_status()")?;
+        let state = self.ask("SELECT state FROM shardman.local_raft_status()")?.optional()?;
+        let state: String = state.unwrap_or_else(|| "unknown".to_owned());
         let takes_part = ["leader", "follower", "candidate", "learner"].contains(&state.as_str());
         Ok((!takes_part).then_some(state))
     }
@@ -87,33 +84,27 @@ impl AutonomousConnection {
 
     /// Fails unless the other end is this member's server, or a copy or standby of it.
     pub fn check_member(&mut self, member: &Member) -> Result<(), Report> {
-        self.check_identity(member.id, &(member.system_identifier.0 as i64).to_string())
+        let (cluster, system) =
+            (my_identity()?.cluster_id.to_string(), member.system_identifier.0 as i64);
+        self.call("check_member", &[&cluster, &member.id, &system]).map(drop)
     }
 
     /// Fails unless the other end is the server of a removed node, of which only the id is known.
     pub fn check_former_member(&mut self, node: NodeId) -> Result<(), Report> {
-        self.check_identity(node, "(pg_catalog.pg_control_system()).system_identifier")
-    }
-
-    /// Fails unless the other end has this identity. `system_identifier` is an SQL expression.
-    fn check_identity(&mut self, node: NodeId, system_identifier: &str) -> Result<(), Report> {
-        let cluster = &my_identity()?.cluster_id;
-        self.rows(&format!(
-            "SELECT shardman.check_member('{cluster}', {node}, {system_identifier})"
-        ))
-        .map(drop)
+        let sql = "SELECT shardman.check_member($1, $2, (pg_catalog.pg_control_system()).system_identifier)";
+        self.ask(Query::new(sql, &[&my_identity()?.cluster_id.to_string(), &node])).map(drop)
     }
 
     /// Whether the other end is this very server. A copy of it has the same system identifier, but
     /// another start time.
     #[allow(unsafe_code)]
     pub fn leads_here(&mut self) -> Result<bool, Report> {
-        let started = self.value(
+        let started = self.ask(
             "SELECT pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.pg_postmaster_start_time()), 'hex')",
         )?;
         // SAFETY: set in the postmaster, before there are backends.
         let here = unsafe { pg_sys::PgStartTime };
-        Ok(started == format!("{here:016x}"))
+        Ok(started.one::<String>()? == format!("{here:016x}"))
     }
 
     /// Fails if the other end is another server, namely the one of which this server is a copy.
@@ -130,23 +121,21 @@ impl AutonomousConnection {
     }
 
     /// Logs in as the node role to whatever server runs at an address.
-    pub fn open_session_within(
+    pub fn to_server(
         connstr: &str,
         name: &str,
-        timeout: Duration,
+        timeout: impl Into<Option<Duration>>,
     ) -> Result<Self, Report> {
-        Self::as_node_role(connstr, name, Some(timeout))
-    }
-
-    /// Logs in to a server that has adopted its identity, as the node role.
-    pub fn open_node_session(node: &NodeRecord) -> Result<Self, Report> {
-        Self::as_node_role(&node.connstr, &node.name, None)
-    }
-
-    fn as_node_role(connstr: &str, name: &str, timeout: Option<Duration>) -> Result<Self, Report> {
         let passwords = credentials()?.into_iter().map(|it| it.0).collect();
         let user = NODE_ROLE.to_string_lossy().into_owned();
-        Self::login(&Address::parse(connstr)?, name.to_owned(), user, passwords, true, timeout)
+        Self::login(
+            &Address::parse(connstr)?,
+            name.to_owned(),
+            user,
+            passwords,
+            true,
+            timeout.into(),
+        )
     }
 
     fn login(
@@ -164,12 +153,17 @@ impl AutonomousConnection {
 
     /// Keeps what is said next out of the other server's log and `pg_stat_activity`.
     pub fn keep_secret(&mut self) -> Result<(), Report> {
-        self.rows("SELECT shardman.keep_secret()").map(drop)
+        self.call("keep_secret", &[]).map(drop)
     }
 
-    /// The rows of a query as text.
-    pub fn rows(&mut self, sql: &str) -> Result<Vec<TextRow>, Report> {
-        Ok(self.connection.query(sql)?)
+    /// Runs a query on the other end.
+    pub fn ask<'a>(&mut self, query: impl Into<Query<'a>>) -> Result<Reply, Report> {
+        Ok(Reply(self.connection.query(&query.into().text())?))
+    }
+
+    /// Calls a function of schema `shardman` on the other end.
+    pub fn call(&mut self, function: &str, arguments: &[&dyn Argument]) -> Result<Reply, Report> {
+        self.ask(Query::call(function, arguments))
     }
 
     /// Sends a query without waiting for its answer.
@@ -187,6 +181,45 @@ impl AutonomousConnection {
         Ok(self.connection.receive(ticket, sql, deadline)?)
     }
 
+    /// Has the other end carry out a command as a user, in a transaction of its
+    /// own. Only in a session of the node role.
+    pub fn apply(&mut self, user: &str, command: &NodeCommand) -> Result<(), Report> {
+        let sql = format!("BEGIN; SET {EFFECTIVE_USER} TO $1; SET {APPLY} TO $2; COMMIT");
+        self.ask(Query::new(&sql, &[&user, &to_json(command)?])).map(drop)
+    }
+}
+
+/// Shorthands, and queries without types.
+impl AutonomousConnection {
+    /// [`Self::as_user`] without a timeout.
+    pub fn open(address: &Address) -> Result<Self, Report> {
+        Self::as_user(address, None)
+    }
+
+    /// [`Self::to_member`] without a timeout.
+    pub fn open_member_session(member: &Member) -> Result<Self, Report> {
+        Self::to_member(member, None)
+    }
+
+    /// [`Self::to_member`] with a timeout.
+    pub fn open_member_session_within(member: &Member, timeout: Duration) -> Result<Self, Report> {
+        Self::to_member(member, timeout)
+    }
+
+    /// [`Self::to_server`] with a timeout.
+    pub fn open_session_within(
+        connstr: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<Self, Report> {
+        Self::to_server(connstr, name, timeout)
+    }
+
+    /// The rows of a query as text.
+    pub fn rows(&mut self, sql: &str) -> Result<Vec<TextRow>, Report> {
+        Ok(self.connection.query(sql)?)
+    }
+
     /// The first column of a query's rows; NULL is left out.
     pub fn column(&mut self, sql: &str) -> Result<Vec<String>, Report> {
         let rows = self.rows(sql)?;
@@ -196,17 +229,5 @@ impl AutonomousConnection {
     /// The first value of a query; empty for NULL and void.
     pub fn value(&mut self, sql: &str) -> Result<String, Report> {
         Ok(self.column(sql)?.into_iter().next().unwrap_or_default())
-    }
-
-    /// Has the other end carry out a command as a user, in a transaction of its
-    /// own. Only in a session of the node role.
-    pub fn apply(&mut self, user: &str, command: &NodeCommand) -> Result<(), Report> {
-        let command = to_json(command)?;
-        self.connection.query(&format!(
-            "BEGIN; SET {EFFECTIVE_USER} TO {}; SET {APPLY} TO {}; COMMIT",
-            quote_literal(user),
-            quote_literal(&command),
-        ))?;
-        Ok(())
     }
 }

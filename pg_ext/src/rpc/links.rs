@@ -24,7 +24,7 @@ fn local_links() -> pgrx::JsonB {
     let tried = members.iter().enumerate().map(|(at, member)| {
         let left = deadline.saturating_duration_since(Instant::now());
         let share = left / u32::try_from(members.len() - at).unwrap_or(1);
-        let session = AutonomousConnection::open_member_session_within(
+        let session = AutonomousConnection::to_member(
             member,
             share.clamp(LINK_CHECK_MIN_TIMEOUT, LINK_CHECK_MAX_TIMEOUT),
         );

@@ -1,5 +1,5 @@
 //! Both ends of calls between nodes: inside the user's transaction (`peers`) and outside of it
-//! (`autonomous`).
+//! (`autonomous`, `observers`). A `query` is sent either way.
 
 pub mod agreement;
 pub mod autonomous;
@@ -9,4 +9,6 @@ pub mod forwarded_settings;
 pub mod forwarded_time;
 mod links;
 pub mod node_session;
+pub mod observers;
 pub mod peers;
+pub mod query;

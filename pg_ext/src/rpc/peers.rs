@@ -8,9 +8,9 @@ use fdw::session;
 use pg::Report;
 use pg::json::to_json;
 use pgrx::PgSqlErrorCode;
-use pgrx::spi::quote_literal;
 
 use super::node_session::APPLY;
+use super::query::Query;
 use crate::catalog::{Member, Registry, registry};
 use crate::node::identity;
 
@@ -41,7 +41,7 @@ pub fn send_several_while(
 
 /// A command as it is sent.
 pub fn statement(command: &NodeCommand) -> Result<String, Report> {
-    Ok(format!("SET {APPLY} TO {}", quote_literal(to_json(command)?)))
+    Ok(Query::new(&format!("SET {APPLY} TO $1"), &[&to_json(command)?]).text())
 }
 
 /// The refusal of a node that holds partitions and is no member any more.

@@ -8,7 +8,6 @@ use pg::Report;
 use pg::session::is_standby;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::receiver;
 use crate::catalog::{Member, forget_registry, is_installed, registry};
@@ -59,22 +58,20 @@ impl Candidate {
         if !is_installed() || !data_directory().join("standby.signal").exists() {
             return Ok(false);
         }
-        let (node, name) = (identity.node_id, quote_literal(receiver::name()?));
+        let (node, name) = (identity.node_id, receiver::name()?);
         // Wherever this ends with an error, another node is asked next.
         let turn = self.tried;
         self.tried += 1;
         let Some(session) = session(&mut self.sessions, node, turn)? else { return Ok(false) };
         // The log may have accepted an incarnation that was drawn earlier, before a lost answer or a restart.
-        if incarnation::drawn_incarnation().map_err(incarnation_file_error)?.is_none() {
-            let may = session.value(&format!("SELECT shardman.may_take_place({node}, {name})"))?;
-            if may != "t" {
-                self.tried = turn;
-                return Ok(false);
-            }
+        if incarnation::drawn_incarnation().map_err(incarnation_file_error)?.is_none()
+            && !session.call("may_take_place", &[&node, &name])?.one::<bool>()?
+        {
+            self.tried = turn;
+            return Ok(false);
         }
         let incarnation = incarnation::draw_incarnation().map_err(incarnation_file_error)?;
-        let sql = format!("SELECT shardman.take_place({node}, {name}, {})", incarnation.0);
-        let is_given = session.value(&sql)? == "t";
+        let is_given: bool = session.call("take_place", &[&node, &name, &incarnation.0])?.one()?;
         self.tried = turn;
         if !is_given {
             incarnation::forget_drawn_incarnation().map_err(incarnation_file_error)?;
@@ -95,11 +92,7 @@ fn session(
     let others: Vec<_> = registry.members().iter().filter(|member| member.id != me).collect();
     let Some(member) = others.get(turn % others.len().max(1)) else { return Ok(None) };
     let open = |it: &Member| {
-        AutonomousConnection::open_session_within(
-            &it.connstr,
-            &it.name,
-            STANDBY_PROMOTION_QUERY_TIMEOUT,
-        )
+        AutonomousConnection::to_server(&it.connstr, &it.name, STANDBY_PROMOTION_QUERY_TIMEOUT)
     };
     sessions.get(member, open).map(Some)
 }

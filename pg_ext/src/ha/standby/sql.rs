@@ -117,12 +117,9 @@ fn step_down(steps_down: bool) -> i64 {
 fn is_asking(node: NodeId, name: &str, incarnation: i64) -> Result<bool, Report> {
     let standby = all()?.into_iter().find(|(of, _, standby)| *of == node && standby.name == name);
     let Some((.., standby)) = standby else { return Ok(true) };
-    let mut session = AutonomousConnection::open_session_within(
-        &standby.connstr,
-        "the standby",
-        STANDBY_COMMAND_TIMEOUT,
-    )?;
-    Ok(session.value(&format!("SELECT shardman.has_drawn({incarnation})"))? == "t")
+    let mut session =
+        AutonomousConnection::to_server(&standby.connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
+    session.call("has_drawn", &[&incarnation])?.one()
 }
 
 /// Registers a standby, if it is one of that node.
@@ -130,13 +127,10 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     let registry = registry()?;
     let member = registry.member(node).ok_or_else(|| unknown(node))?;
     let connstr = Address::parse(connstr)?.encrypted_like(&member.connstr)?.for_the_log()?;
-    let mut standby = AutonomousConnection::open_session_within(
-        &connstr,
-        "the standby",
-        STANDBY_COMMAND_TIMEOUT,
-    )?;
+    let mut standby =
+        AutonomousConnection::to_server(&connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
     standby.check_member(member)?;
-    let name = standby.value("SELECT shardman.receiver_name()")?;
+    let name: String = standby.call("receiver_name", &[])?.one()?;
     if name.contains([',', '"']) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -151,9 +145,9 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
 
 /// Refuses a node on which a user or another tool has set `synchronous_standby_names`.
 fn check_names(member: &Member) -> Result<(), Report> {
-    let mut session =
-        AutonomousConnection::open_member_session_within(member, STANDBY_COMMAND_TIMEOUT)?;
-    let names = session.value("SELECT pg_catalog.current_setting('synchronous_standby_names')")?;
+    let mut session = AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT)?;
+    let names: String =
+        session.ask("SELECT pg_catalog.current_setting('synchronous_standby_names')")?.one()?;
     if names.is_empty() || is_ours(&names) {
         return Ok(());
     }

@@ -15,6 +15,7 @@ use crate::node::identity::my_identity;
 use crate::node::log_client::{self, propose, unexpected_answer};
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::query::Query;
 use crate::timeouts::{
     STANDBY_COMMAND_TIMEOUT, SWITCHOVER_FENCE_DURATION, SWITCHOVER_LOG_WAIT_TIMEOUT,
     SWITCHOVER_PROMOTION_TIMEOUT, SWITCHOVER_WAL_TIMEOUT,
@@ -23,7 +24,7 @@ use crate::timeouts::{
 /// Fences the node's server and waits until its standby is promoted.
 pub fn switch_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
-    let mut server = AutonomousConnection::open_member_session_within(&member, STANDBY_COMMAND_TIMEOUT).map_err(|report| {
+    let mut server = AutonomousConnection::to_member(&member, STANDBY_COMMAND_TIMEOUT).map_err(|report| {
         report.replace_hint(
             "If the server is lost, its standby takes the node's place by itself; shardman.fail_over() waits for that.",
         )
@@ -35,7 +36,7 @@ pub fn switch_over(node: NodeId) -> Result<(), Report> {
 /// Has a node's standby promoted. If the primary cannot be fenced, this waits until the node is marked down.
 pub fn fail_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
-    let server = AutonomousConnection::open_member_session_within(&member, STANDBY_COMMAND_TIMEOUT);
+    let server = AutonomousConnection::to_member(&member, STANDBY_COMMAND_TIMEOUT);
     let handed_over = server.and_then(|mut server| hand_over(&member, &standby, &mut server));
     if let Err(report) = handed_over {
         notice!("waiting until node {node} is marked down: {}", report.message);
@@ -77,12 +78,12 @@ fn hand_over(
     check_majority_without(member.id)?;
     move_leadership_from(member.id)?;
     let handed_over = server
-        .value("SELECT shardman.step_down(true)")
-        .and_then(|written| wait_until_received(standby, &written))
+        .call("step_down", &[&true])
+        .and_then(|written| wait_until_received(standby, written.one()?))
         .and_then(|()| propose(MetadataCommand::MarkDown { node: member.id }));
     if handed_over.is_err() {
         // Best effort: the fence also expires by itself.
-        if let Err(report) = server.value("SELECT shardman.step_down(false)") {
+        if let Err(report) = server.call("step_down", &[&false]) {
             warning!("node {} does not serve for a minute: {}", member.id, report.message);
         }
     }
@@ -97,10 +98,8 @@ fn check_majority_without(node: NodeId) -> Result<(), Report> {
     let registry = registry()?;
     let is_up = |id: &&NodeId| {
         // Nobody marks a witness down.
-        let answers = |member| {
-            AutonomousConnection::open_member_session_within(member, STANDBY_COMMAND_TIMEOUT)
-                .is_ok()
-        };
+        let answers =
+            |member| AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT).is_ok();
         let member = registry.member(**id).filter(|member| member.id != node);
         member.is_some_and(|member| member.is_active || (member.is_witness && answers(member)))
     };
@@ -126,18 +125,13 @@ fn move_leadership_from(node: NodeId) -> Result<(), Report> {
     Ok(())
 }
 
-fn wait_until_received(standby: &Standby, written: &str) -> Result<(), Report> {
-    let mut session = AutonomousConnection::open_session_within(
-        &standby.connstr,
-        "the standby",
-        STANDBY_COMMAND_TIMEOUT,
-    )?;
+fn wait_until_received(standby: &Standby, written: i64) -> Result<(), Report> {
+    let mut session =
+        AutonomousConnection::to_server(&standby.connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
     let begun = Instant::now();
-    let has_all = format!(
-        "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
-                ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) {written}::pg_catalog.numeric)"
-    );
-    while session.value(&has_all)? != "t" {
+    let has_all = "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
+                ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) $1::pg_catalog.numeric)";
+    while session.ask(Query::new(has_all, &[&written]))?.optional()? != Some(true) {
         if begun.elapsed() > SWITCHOVER_WAL_TIMEOUT {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,

@@ -6,13 +6,13 @@ use cluster::sharding::{Place, Replicated, promotions_after_loss};
 use cluster::txn::Incarnation;
 use cluster::{NodeId, PartitionNumber};
 use pg::Report;
-use pgrx::prelude::*;
 
 use crate::catalog::registry;
 use crate::jobs::is_transient;
 use crate::operations::moves::apply_promotion;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
+use crate::rpc::query::{Query, Reply};
 use crate::schema_change::send;
 use crate::timeouts::REPLICA_SURVEY_TIMEOUT;
 
@@ -24,12 +24,13 @@ type Replica = (u64, u16, NodeId);
 pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>, Report> {
     let member = registry()?.member(node).filter(|member| member.is_active).cloned();
     let Some(member) = member else { return Ok(None) };
-    let query = format!(
+    let sql =
         "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(group_id, pnum)), '[]')
-         FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) {source}"
-    );
-    let session = AutonomousConnection::open_member_session_within(&member, REPLICA_SURVEY_TIMEOUT);
-    match session.and_then(|session| session.if_recognised(&member)?.value(&query)) {
+         FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) $1";
+    let session = AutonomousConnection::to_member(&member, REPLICA_SURVEY_TIMEOUT);
+    match session
+        .and_then(|session| session.if_recognised(&member)?.ask(Query::new(sql, &[&source])))
+    {
         Ok(answer) => read_replicas(&answer, node).map(Some),
         Err(report) if is_transient(&report) => Ok(None),
         Err(report) => Err(report),
@@ -45,10 +46,8 @@ pub fn finish_on(
 ) -> Result<Vec<Replica>, Report> {
     let member = registry()?.member(node).cloned().ok_or_else(|| peers::no_such_node(node))?;
     let incarnation = lost.map_or(0, |incarnation| incarnation.0);
-    let mut session = AutonomousConnection::open_member_session(&member)?;
-    let answer =
-        session.value(&format!("SELECT shardman.finish_replicas({source}, {incarnation})"))?;
-    read_replicas(&answer, node)
+    let mut session = AutonomousConnection::to_member(&member, None)?;
+    read_replicas(&session.call("finish_replicas", &[&source, &incarnation])?, node)
 }
 
 /// For a planned switchover: has the active ones of `nodes` apply what they have received of `source`,
@@ -63,13 +62,9 @@ pub fn finish(source: NodeId, nodes: &[NodeId]) -> Result<Vec<Replica>, Report> 
     Ok(replicas)
 }
 
-fn read_replicas(answer: &str, node: NodeId) -> Result<Vec<Replica>, Report> {
-    let held: Vec<(u64, u16)> = serde_json::from_str(answer).map_err(|error| {
-        let message = format!("could not read which replicas node {node} has");
-        Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, message)
-            .detail(format!("It has answered \"{answer}\": {error}."))
-            .hint("All nodes must run the same version of shardman.")
-    })?;
+fn read_replicas(answer: &Reply, node: NodeId) -> Result<Vec<Replica>, Report> {
+    let message = format!("could not read which replicas node {node} has");
+    let held: Vec<(u64, u16)> = answer.json_or(message)?;
     Ok(held.into_iter().map(|(group, number)| (group, number, node)).collect())
 }
 

@@ -24,6 +24,7 @@ use crate::node::member_list;
 use crate::node::role::random_hex;
 use crate::operations::moves::forget_pins_to;
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::query::Query;
 use crate::schema_change::lock_ddl;
 use crate::tables::replicated;
 use crate::timeouts::{NODE_REMOVAL_POLL_INTERVAL, NODE_REMOVAL_QUERY_TIMEOUT};
@@ -98,17 +99,13 @@ impl RemoveNode {
             .pending()
             .filter(|(_, it)| it.coordinator == node && metadata.is_given_up(node));
         let Some(token) = pending.map(|(_, it)| it.entry.token) else { return Ok(()) };
-        let is_done =
-            format!("SELECT EXISTS (SELECT FROM shardman.ddl_done WHERE token = {token})");
+        let is_done = "SELECT EXISTS (SELECT FROM shardman.ddl_done WHERE token = $1)";
         let mut is_committed = false;
         for other in registry()?.members().iter().filter(|it| it.is_active || it.is_down) {
             if !metadata.is_given_up(other.id) {
-                is_committed |= AutonomousConnection::open_member_session_within(
-                    other,
-                    NODE_REMOVAL_QUERY_TIMEOUT,
-                )?
-                .value(&is_done)?
-                    == "t";
+                let mut session =
+                    AutonomousConnection::to_member(other, NODE_REMOVAL_QUERY_TIMEOUT)?;
+                is_committed |= session.ask(Query::new(is_done, &[&token.0]))?.one::<bool>()?;
             }
         }
         propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))
@@ -157,13 +154,11 @@ impl RemoveNode {
         let (node, registry) = (self.node, registry()?);
         let Some(leaving) = registry.member(node).filter(|it| !it.is_down) else { return Ok(None) };
         let has_outcomes = leaving.is_active && !self.force;
-        let in_doubt =
-            format!("SELECT gid FROM shardman.in_doubt WHERE coordinator = {node} AND age > '1 s'");
+        let in_doubt = "SELECT gid FROM shardman.in_doubt WHERE coordinator = $1 AND age > '1 s'";
         let (mut answering, mut silent) = (0, None);
         for other in registry.members().iter().filter(|it| it.id != node) {
-            let session =
-                AutonomousConnection::open_member_session_within(other, NODE_REMOVAL_QUERY_TIMEOUT);
-            match session.and_then(|mut session| session.column(&in_doubt)) {
+            let session = AutonomousConnection::to_member(other, NODE_REMOVAL_QUERY_TIMEOUT);
+            match session.and_then(|mut session| session.ask(Query::new(in_doubt, &[&node]))) {
                 Ok(gids) if has_outcomes && !gids.is_empty() => {
                     return Ok(Some(format!(
                         "waits for transactions of node {node} that are in doubt on node {}",
@@ -177,11 +172,7 @@ impl RemoveNode {
         // At most three vote, so two keep the majority. It cannot rest on a node that does not answer.
         let is_vote_needed = || {
             answering < 2
-                && AutonomousConnection::open_member_session_within(
-                    leaving,
-                    NODE_REMOVAL_QUERY_TIMEOUT,
-                )
-                .is_ok()
+                && AutonomousConnection::to_member(leaving, NODE_REMOVAL_QUERY_TIMEOUT).is_ok()
         };
         Ok(silent.filter(|_| has_outcomes || is_vote_needed()).map(|(other, why)| {
             format!("waits for node {other} ({why}); start it, or cancel this job and remove that node first")
@@ -211,7 +202,7 @@ impl RemoveNode {
     /// Removes the node's record from the log, under the DDL lock, so that no partition is placed on it meanwhile.
     fn remove_from_log(&self, name: &str) -> Result<(), Report> {
         lock_ddl()?;
-        let mut others = self.sessions_with_others()?;
+        let mut others = AutonomousConnection::to_others(Some(self.node))?;
         let held = Instant::now();
         // An earlier attempt may have come as far as this.
         let holds = !self.force && registry()?.member(self.node).is_some();
@@ -246,19 +237,6 @@ impl RemoveNode {
         Ok(())
     }
 
-    /// Connections to the other active nodes that stay, with their names.
-    fn sessions_with_others(&self) -> Result<Vec<(String, AutonomousConnection)>, Report> {
-        let me = my_identity()?.node_id;
-        let registry = registry()?;
-        let stays = |id: NodeId| id != me && id != self.node;
-        let others = registry.members().iter().filter(|node| node.is_active && stays(node.id));
-        others
-            .map(|other| {
-                Ok((other.name.clone(), AutonomousConnection::open_member_session(other)?))
-            })
-            .collect()
-    }
-
     /// Waits until no node lists the removed one, so that none places a partition on it.
     fn wait_until_unlisted(
         &self,
@@ -269,12 +247,9 @@ impl RemoveNode {
             "the node to be gone",
         )?;
         for (name, session) in others {
-            let sql = format!(
-                "SELECT 1 FROM shardman.node WHERE id OPERATOR(pg_catalog.=) {}",
-                self.node
-            );
+            let sql = "SELECT 1 FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
             member_list::wait_until(
-                || Ok(session.column(&sql)?.is_empty()),
+                || Ok(session.ask(Query::new(sql, &[&self.node]))?.is_empty()),
                 &format!("node \"{name}\" to take notice of the removal"),
             )?;
         }
@@ -307,10 +282,9 @@ pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
 
 /// Has the node forget the cluster. Another server may have its address by now.
 fn notify_removed(node: NodeId, connstr: &str, name: &str) -> Result<(), Report> {
-    let mut session =
-        AutonomousConnection::open_session_within(connstr, name, NODE_REMOVAL_QUERY_TIMEOUT)?;
+    let mut session = AutonomousConnection::to_server(connstr, name, NODE_REMOVAL_QUERY_TIMEOUT)?;
     session.check_former_member(node)?;
-    session.rows("SELECT shardman.leave_cluster()").map(drop)
+    session.call("leave_cluster", &[]).map(drop)
 }
 
 /// Takes a node out of the cluster. Returns the job's id.

@@ -77,7 +77,7 @@ impl RelieveNode {
         if let Some(member) = member.filter(|_| !chosen.is_empty()) {
             let taking_over = chosen.iter().map(|it| it.destination).collect();
             let work = MoveWork::WaitForHolders { holders: taking_over };
-            let mut source = AutonomousConnection::open_member_session(&member)?;
+            let mut source = AutonomousConnection::to_member(&member, None)?;
             // `finish` has stopped the receivers. Commits keep their locks until those run again.
             run_work(&mut source, &work)?;
             for relocation in &chosen {

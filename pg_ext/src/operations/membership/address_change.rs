@@ -88,11 +88,8 @@ fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
 
 /// Connects to the member's server at `connstr`, and sends it the cluster's current credential.
 fn connect(member: &Member, connstr: &str) -> Result<AutonomousConnection, Report> {
-    let mut session = AutonomousConnection::open_session_within(
-        connstr,
-        &member.name,
-        ADDRESS_CHANGE_CHECK_TIMEOUT,
-    )?;
+    let mut session =
+        AutonomousConnection::to_server(connstr, &member.name, ADDRESS_CHANGE_CHECK_TIMEOUT)?;
     session.check_member(member)?;
     send_current_credential(&mut session)?;
     Ok(session)

@@ -69,7 +69,7 @@ pub fn create_cluster(connstr: &str) -> Result<NodeId, Report> {
 /// right: a password may be missing, or the address may work only from other machines.
 fn check_leads_here(address: &Address) -> Result<(), Report> {
     let server = address.without_user();
-    match AutonomousConnection::open_within(address, Some(CLUSTER_ADDRESS_CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
+    match AutonomousConnection::as_user(address, Some(CLUSTER_ADDRESS_CHECK_TIMEOUT)).and_then(|mut it| it.leads_here()) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,

@@ -2,7 +2,6 @@
 
 use cluster::Credential;
 use pg::Report;
-use pgrx::spi::quote_literal;
 
 use crate::catalog::registry;
 use crate::node::credential::credential;
@@ -18,7 +17,7 @@ pub fn change() -> Result<(), Report> {
     let registry = registry()?;
     let mut sessions = Vec::new();
     for member in registry.members() {
-        let session = AutonomousConnection::open_member_session_within(member, CREDENTIAL_CHANGE_TIMEOUT).map_err(|report| {
+        let session = AutonomousConnection::to_member(member, CREDENTIAL_CHANGE_TIMEOUT).map_err(|report| {
             let hint = "Call the function again when all nodes are up; a node that is lost for good is removed with shardman.rm_node().";
             Report::new(report.code, "the credential is changed on all nodes or on none")
                 .detail(format!("Node {} does not answer: {}.", member.id, report.message))
@@ -53,6 +52,5 @@ fn send_credential(
     is_asked_for: bool,
 ) -> Result<(), Report> {
     session.keep_secret()?;
-    let secret = quote_literal(&credential.0);
-    session.rows(&format!("SELECT shardman.take_credential({secret}, {is_asked_for})")).map(drop)
+    session.call("take_credential", &[&credential.0, &is_asked_for]).map(drop)
 }

@@ -43,6 +43,7 @@ use crate::node::log_client::{self, propose, propose_any, refused};
 use crate::node::role::set_credential;
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::query::Query;
 use crate::schema_change::dependencies::always;
 use crate::schema_change::{self, lock_ddl};
 use crate::tables::replicated::{self, InitialCopy};
@@ -55,10 +56,10 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
         return Err(refused(&Refusal::Ddl(DdlRefusal::TokenRevoked)));
     };
     // Connect now, before writers are blocked.
-    let mut others = sessions_with_others()?;
+    let mut others = AutonomousConnection::to_others(None)?;
     let is_continued = join_resume::has_tables(&mut session)?;
     if !is_continued {
-        ForNewcomer::warn_of_own_objects(|query| session.value(query))?;
+        ForNewcomer::warn_of_own_objects(|query| session.ask(query)?.one())?;
     }
     let mut copied = copy_schema(&mut session, record.id, schema.position, &mut others);
     if is_continued {
@@ -87,8 +88,8 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
 pub fn add_witness(connstr: &str) -> Result<NodeId, Report> {
     const KNOWS_WITNESSES: &str =
         "SELECT pg_catalog.to_regprocedure('shardman.add_witness(text)') IS NOT NULL";
-    for (name, mut session) in sessions_with_others()? {
-        if session.value(KNOWS_WITNESSES)? != "t" {
+    for (name, mut session) in AutonomousConnection::to_others(None)? {
+        if !session.ask(KNOWS_WITNESSES)?.one::<bool>()? {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("node \"{name}\" has an earlier version of the extension"),
@@ -107,7 +108,7 @@ fn add_member(
 ) -> Result<(NodeRecord, AutonomousConnection), Report> {
     let identity = my_identity()?;
     let address = Address::parse(connstr)?;
-    let mut newcomer = AutonomousConnection::open(&address)?;
+    let mut newcomer = AutonomousConnection::as_user(&address, None)?;
     let theirs = describe(&mut newcomer, &address)?;
     describe_this_server()?.admits(&theirs).map_err(|why| not_admitted(&address, &why))?;
 
@@ -123,14 +124,15 @@ fn add_member(
         credential: credential()?,
         ..(*identity).clone()
     };
-    adopt_there(&mut newcomer, &theirs)?;
+    newcomer.keep_secret()?;
+    newcomer.call("adopt", &[&to_json(&theirs)?])?;
     log_client::ask(&Request::AddMember { node: record.clone() })?;
     lock_ddl()?;
     // Another call may have added it while this one waited.
     if registry()?.member(record.id).is_some_and(|it| it.is_active || it.is_down) {
         return Err(refused(&Refusal::AlreadyMember { id: record.id }));
     }
-    let mut session = AutonomousConnection::open_node_session(&record)?;
+    let mut session = AutonomousConnection::to_server(&record.connstr, &record.name, None)?;
     // The credential may have changed since the server got its identity.
     send_current_credential(&mut session)?;
     Ok((record, session))
@@ -141,12 +143,8 @@ pub fn join_cluster(member_connstr: &str, own_connstr: &str) -> Result<NodeId, R
     if let Some(identity) = my_identity_if_any()? {
         return Err(already_member(&identity));
     }
-    let mut member = AutonomousConnection::open(&Address::parse(member_connstr)?)?;
-    let own = pgrx::spi::quote_literal(own_connstr);
-    let id = member.value(&format!("SELECT shardman.add_node({own})"))?;
-    id.parse().map(NodeId).map_err(|_| {
-        Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, "the member answered no node id")
-    })
+    let mut member = AutonomousConnection::as_user(&Address::parse(member_connstr)?, None)?;
+    member.call("add_node", &[&own_connstr])?.one().map(NodeId)
 }
 
 /// Takes the identity that a member gives: from now on node sessions can log
@@ -177,7 +175,7 @@ fn describe(
     newcomer: &mut AutonomousConnection,
     address: &Address,
 ) -> Result<ServerDescription, Report> {
-    let description = newcomer.value("SELECT shardman.describe_server()").map_err(|report| {
+    let description = newcomer.call("describe_server", &[]).map_err(|report| {
         let missing = [
             PgSqlErrorCode::ERRCODE_UNDEFINED_FUNCTION,
             PgSqlErrorCode::ERRCODE_INVALID_SCHEMA_NAME,
@@ -192,14 +190,7 @@ fn describe(
         .detail("Extension shardman does not exist there, or in another version.")
         .hint("Run CREATE EXTENSION shardman there, in the version that this node has.")
     })?;
-    serde_json::from_str(&description).map_err(|error| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "could not read the server's description",
-        )
-        .detail(error.to_string())
-        .hint("All nodes must run the same version of shardman.")
-    })
+    description.json()
 }
 
 /// Refuses a server that has a managed role which the cluster lacks: it may have been dropped since the server left.
@@ -210,7 +201,9 @@ fn check_managed_roles(
     const MANAGED: &str = "SELECT rolname::pg_catalog.text FROM shardman.users";
     let ours =
         Spi::get_one::<Vec<String>>(&format!("SELECT ARRAY({MANAGED})"))?.unwrap_or_default();
-    let Some(role) = newcomer.column(MANAGED)?.into_iter().find(|it| !ours.contains(it)) else {
+    let Some(role) =
+        newcomer.ask(MANAGED)?.all::<String>()?.into_iter().find(|it| !ours.contains(it))
+    else {
         return Ok(());
     };
     Err(Report::new(
@@ -284,13 +277,6 @@ fn admit(
     Ok(NodeRecord { id, name, connstr: address, system_identifier, state })
 }
 
-fn adopt_there(newcomer: &mut AutonomousConnection, identity: &Identity) -> Result<(), Report> {
-    let json = to_json(identity)?;
-    let literal = pgrx::spi::quote_literal(&json);
-    newcomer.keep_secret()?;
-    newcomer.value(&format!("SELECT shardman.adopt({literal})")).map(drop)
-}
-
 /// Makes every sharded and replicated table on the newcomer that it does not
 /// have yet, each as its owner and in a transaction of its own, and gives it the
 /// rows of the latter, as of its beginning. The schema is that after `position`.
@@ -302,7 +288,7 @@ fn copy_schema(
 ) -> Result<InitialCopy, Report> {
     let misses = |what: String| move |report| cannot_make(report, &what, newcomer);
     let belongings = ForNewcomer::find(|query| {
-        others.iter_mut().map(|(_, session)| session.value(query)).collect()
+        others.iter_mut().map(|(_, session)| session.ask(query)?.one()).collect()
     })?;
     // Roles come before the tables that they own.
     for statement in managed_roles()? {
@@ -315,10 +301,11 @@ fn copy_schema(
     session
         .apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false })
         .map_err(misses("what tables need".to_owned()))?;
-    let present = session.column("SELECT table_id FROM shardman.sharded_table")?;
-    let sequences = session.column("SELECT sequence_id FROM shardman.managed_sequence")?;
+    let present: Vec<i64> = session.ask("SELECT table_id FROM shardman.sharded_table")?.all()?;
+    let sequences: Vec<i64> =
+        session.ask("SELECT sequence_id FROM shardman.managed_sequence")?.all()?;
     for (owner, sequence) in standalone_sequences()? {
-        if !sequences.contains(&sequence.sequence_id.to_string()) {
+        if !sequences.contains(&(sequence.sequence_id.0 as i64)) {
             let what = format!("sequence {}", sequence.qualified_name());
             // An ordinary table that owns it comes later, and says so itself; or it does not come.
             let sequence = SequenceDefinition { table: None, ..sequence };
@@ -329,10 +316,10 @@ fn copy_schema(
     let registry = registry()?;
     // One snapshot: rows that refer to each other come together.
     let mut copying = InitialCopy::begin();
-    let copies = session.column("SELECT table_id FROM shardman.replicated_table")?;
+    let copies: Vec<i64> = session.ask("SELECT table_id FROM shardman.replicated_table")?.all()?;
     for table in replicated::parents_first()? {
         let owner = owner_name(table.rel);
-        if !copies.contains(&table.table_id.to_string()) {
+        if !copies.contains(&(table.table_id.0 as i64)) {
             let definition = create::definition_for_others(table)?;
             let made = session.apply(&owner, &NodeCommand::CreateTable(definition));
             made.map_err(misses(format!("table {}", qualified_name(table.rel))))?;
@@ -344,7 +331,7 @@ fn copy_schema(
     let objects = vec![always("positions of logs", copying.log_positions()?)];
     session.apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false })?;
     for table in registry.tables() {
-        if present.contains(&table.table_id.to_string()) {
+        if present.contains(&(table.table_id.0 as i64)) {
             continue;
         }
         let definition = definition_of(table)?;
@@ -389,7 +376,7 @@ fn provide_objects(
         let done =
             session.apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false });
         if done.is_err() {
-            session.rows("ROLLBACK")?;
+            session.ask("ROLLBACK")?;
         }
         done
     };
@@ -439,23 +426,12 @@ fn wait_until_active_everywhere(
     for (name, session) in others {
         member_list::wait_until(
             || {
-                let states = session.column(&format!(
-                    "SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) {node}"
-                ))?;
-                Ok(states.first().is_some_and(|state| state == "active"))
+                let sql = "SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
+                let state = session.ask(Query::new(sql, &[&node]))?.optional::<String>()?;
+                Ok(state.is_some_and(|state| state == "active"))
             },
             &format!("node \"{name}\" to take notice of the new member"),
         )?;
     }
     Ok(())
-}
-
-/// Connections to the other active nodes, with their names.
-fn sessions_with_others() -> Result<Vec<(String, AutonomousConnection)>, Report> {
-    let me = my_identity()?.node_id;
-    let registry = registry()?;
-    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    others
-        .map(|other| Ok((other.name.clone(), AutonomousConnection::open_member_session(other)?)))
-        .collect()
 }

@@ -16,12 +16,12 @@ const OBJECTS: &str = "SELECT shardman.local_schema()::text";
 /// Whether an earlier attempt has made tables on the newcomer.
 pub fn has_tables(newcomer: &mut AutonomousConnection) -> Result<bool, Report> {
     let any = "SELECT EXISTS (SELECT FROM shardman.sharded_table) OR EXISTS (SELECT FROM shardman.replicated_table)";
-    Ok(newcomer.value(any)? == "t")
+    newcomer.ask(any)?.one()
 }
 
 /// Refuses a newcomer whose managed schema is not this node's.
 pub fn check_schema(newcomer: &mut AutonomousConnection, node: NodeId) -> Result<(), Report> {
-    let theirs = objects(newcomer.column(OBJECTS)?.pop())?;
+    let theirs = objects(newcomer.ask(OBJECTS)?.one()?)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let ours = objects(Spi::get_one(OBJECTS)?)?;
     let Some((name, _)) = ours.symmetric_difference(&theirs).next() else { return Ok(()) };

@@ -12,7 +12,6 @@ use pg::json::to_json;
 use pg::relation::qualified_name;
 use pg::rows::Required;
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 use raft::{Request, Response};
 
 use crate::catalog::{ActingAs, Member, registry};
@@ -128,7 +127,7 @@ fn admit(node: &NodeRecord) -> Result<(), Report> {
         }
         let identity = to_json(&identity_in(my_identity()?.cluster_id.clone(), &knows)?)?;
         session.keep_secret()?;
-        session.rows(&format!("SELECT shardman.join_restored({})", quote_literal(identity)))?;
+        session.call("join_restored", &[&identity])?;
     }
     log_client::ask(&Request::AddMember { node: node.clone() }).map(drop)
 }
@@ -163,17 +162,9 @@ fn count_markers_as_applied() -> Result<(), Report> {
 }
 
 fn connect(connstr: String) -> Result<Server, Report> {
-    let mut session =
-        AutonomousConnection::open_session_within(&connstr, &connstr, RESTORE_QUERY_TIMEOUT)?;
-    let text = session.value("SELECT shardman.survivor()")?;
-    let knows = serde_json::from_str(&text).map_err(|error| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            format!("could not read what the server at {connstr} knows"),
-        )
-        .detail(error.to_string())
-        .hint("All nodes must run the same version of shardman.")
-    })?;
+    let mut session = AutonomousConnection::to_server(&connstr, &connstr, RESTORE_QUERY_TIMEOUT)?;
+    let message = format!("could not read what the server at {connstr} knows");
+    let knows = session.call("survivor", &[])?.json_or(message)?;
     Ok(Server { connstr, session, knows })
 }
 

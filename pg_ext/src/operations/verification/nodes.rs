@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use cluster::txn::SnapshotAttempts;
 use cluster::{NodeId, TableId, environment};
-use fdw::session;
 use pg::guc::set_setting;
 use pg::json::to_json;
 use pg::relation::owner_of;
@@ -19,6 +18,7 @@ use crate::catalog::{ActingAs, registry};
 use crate::ddl::rows_here;
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
+use crate::rpc::query::Query;
 use crate::schema_change::table_locks::in_subtransaction;
 use crate::tables::replicated;
 use crate::timeouts::VERIFICATION_APPLY_TIMEOUT;
@@ -135,11 +135,7 @@ impl Nodes {
         if node == self.this_node {
             return answer(request);
         }
-        let request = to_json(request)?;
-        let session = session::for_node(node)?;
-        let rows = session.query("SELECT shardman.verify_on_node($1)", &[Some(&request)])?;
-        let answer: String = field(rows.first().ok_or_else(|| unreadable("no row"))?, 0)?;
-        serde_json::from_str(&answer).map_err(unreadable)
+        Query::call("verify_on_node", &[&to_json(request)?]).ask(node)?.json()
     }
 }
 

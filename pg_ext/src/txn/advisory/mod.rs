@@ -18,14 +18,14 @@ use std::panic::AssertUnwindSafe;
 
 use cluster::NodeId;
 use cluster::advisory::{arbiters, keeps_others_out};
-use fdw::session;
 use pg::lists::{cells, list_of};
-use pg::{OrRaise, Report, rows};
+use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use crate::catalog::{database, registry};
 use crate::node::{identity, serving};
 use crate::rpc::node_session::is_called_by_node;
+use crate::rpc::query::{Argument, Query};
 use crate::settings;
 use held::{Held, Place};
 
@@ -225,15 +225,9 @@ impl Lock {
 
     /// Calls a lock function on another node for this session, and returns its result.
     fn call_on(self, node: NodeId, function: &str, waits: Option<bool>) -> Result<bool, Report> {
-        let word = |value: bool| if value { "t" } else { "f" };
-        let key = self.key.to_string();
-        let mut parameters =
-            vec![Some(key.as_str()), Some(word(self.is_pair)), Some(word(self.is_shared))];
-        parameters.extend(waits.map(|waits| Some(word(waits))));
-        let places = ["$1", "$2", "$3", "$4"][..parameters.len()].join(", ");
-        let question = format!("SELECT shardman.{function}({places})");
-        let answer = session::for_node(node)?.query(&question, &parameters)?;
-        rows::parse_first(&answer)
+        let mut arguments: Vec<&dyn Argument> = vec![&self.key, &self.is_pair, &self.is_shared];
+        arguments.extend(waits.as_ref().map(|waits| waits as &dyn Argument));
+        Query::call(function, &arguments).ask(node)?.one()
     }
 
     /// Takes the lock on this node. Returns false if it is not free and `waits` is false.

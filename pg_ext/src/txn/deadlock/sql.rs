@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use cluster::NodeId;
 use cluster::deadlock::{Coordinator, Holder, WaitGraph};
-use pg::json::read_answer;
 use pg::{OrRaise, Report, clock, compat};
 use pgrx::prelude::*;
 use serde_json::Value;
 
-use super::round::Observers;
 use super::victim;
 use crate::catalog::registry;
 use crate::node::backend_slot::{self, backend_slots};
 use crate::rpc::node_session::wait_in_recv;
+use crate::rpc::observers::Observers;
 use crate::timeouts::{ACTIVITY_REPORT_TIMEOUT, HEALTH_REPORT_TIMEOUT};
 
 /// Records the coordinator for which this session works. Only the other end of a node session may call it.
@@ -141,13 +140,10 @@ fn on_all_nodes(
             .detail("Only members of the role pg_monitor may.")
             .raise()
     }
-    let all = Observers::default().ask_all_within(&query, timeout).or_raise();
+    let all = Observers::default().ask::<Value>(&query, timeout).or_raise();
     all.errors.iter().for_each(|error| warning!("{error}"));
-    let answers = all.answers.into_iter().map(|(node, text)| {
-        // An answer that is NULL comes as an empty text.
-        let answer = if text.is_empty() { Value::Null } else { read_answer(&text).or_raise() };
-        (node.0 as i32, pgrx::JsonB(answer))
-    });
+    let answers =
+        all.answers.into_iter().map(|(node, answer)| (node.0 as i32, pgrx::JsonB(answer)));
     TableIterator::new(answers)
 }
 

@@ -3,14 +3,13 @@
 use cluster::NodeId;
 use cluster::txn::{Answer, Gid, Listing};
 use pg::Report;
-use pg::rows::{TextRow, parse_all, parse_first};
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use crate::catalog::Member;
 use crate::node::unconfirmed_commits::UNCONFIRMED_SETTING;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
+use crate::rpc::query::{Query, Reply};
 use crate::timeouts::{RECOVERY_GRACE_PERIOD, RECOVERY_NODE_TIMEOUT};
 
 /// A prepared part of a transaction, as its node has listed it.
@@ -39,11 +38,10 @@ impl Sessions {
     ) -> Result<Vec<Prepared>, Report> {
         let found = self.list(member)?;
         // Asked second: a node records an unconfirmed commit before the part leaves its list.
-        let question = format!(
-            "SELECT pg_catalog.current_setting('{}', true)",
-            UNCONFIRMED_SETTING.to_string_lossy()
-        );
-        if self.rows(member, &question)? == [[Some("on".to_owned())]] {
+        let setting = UNCONFIRMED_SETTING.to_string_lossy().into_owned();
+        let reply = self
+            .run(member, Query::new("SELECT pg_catalog.current_setting($1, true)", &[&setting]))?;
+        if reply.one::<Option<String>>()?.as_deref() == Some("on") {
             listing.record_unconfirmed(member.id);
         }
         listing.note(member.id, found.iter().map(|part| part.gid.transaction));
@@ -52,28 +50,27 @@ impl Sessions {
 
     /// Parts of distributed transactions that are prepared on a member.
     pub fn list(&mut self, member: &Member) -> Result<Vec<Prepared>, Report> {
-        let rows = self.rows(
+        let rows = self.run(
             member,
-            &format!(
+            Query::new(
                 "SELECT gid, prepared OPERATOR(pg_catalog.<=)
-                     (pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.make_interval(secs => {}))
+                     (pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.make_interval(secs => $1))
                  FROM pg_catalog.pg_prepared_xacts
                  WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
                    AND gid OPERATOR(pg_catalog.~) '^s[cd]_'",
-                RECOVERY_GRACE_PERIOD.as_secs()
+                &[&RECOVERY_GRACE_PERIOD.as_secs()],
             ),
         )?;
         // A user's own prepared transaction may have the prefix, too.
         let read = |(gid, is_old): (String, bool)| {
             Some(Prepared { node: member.id, gid: Gid::parse(&gid)?, is_old })
         };
-        Ok(parse_all(&rows)?.into_iter().filter_map(read).collect())
+        Ok(rows.all()?.into_iter().filter_map(read).collect())
     }
 
     /// Runs COMMIT PREPARED or ROLLBACK PREPARED on a member. Succeeds if the part is finished already.
     pub fn finish(&mut self, member: &Member, gid: &Gid, verb: &str) -> Result<(), Report> {
-        let gid = quote_literal(gid.to_string());
-        match self.rows(member, &format!("{verb} PREPARED {gid}")) {
+        match self.run(member, Query::new(&format!("{verb} PREPARED $1"), &[&gid.to_string()])) {
             // A backend was faster.
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT => Ok(()),
             other => other.map(drop),
@@ -82,17 +79,14 @@ impl Sessions {
 
     /// What a member knows of a transaction.
     pub fn ask(&mut self, member: &Member, gid: &Gid) -> Result<Answer, Report> {
-        let gid = quote_literal(gid.to_string());
-        let rows = self.rows(member, &format!("SELECT shardman.transaction_outcome({gid})"))?;
-        Ok(Answer::parse(&parse_first::<String>(&rows)?))
+        let reply = self.run(member, Query::call("transaction_outcome", &[&gid.to_string()]))?;
+        Ok(Answer::parse(&reply.one::<String>()?))
     }
 
-    fn rows(&mut self, member: &Member, sql: &str) -> Result<Vec<TextRow>, Report> {
-        let open = |member: &Member| {
-            AutonomousConnection::open_member_session_within(member, RECOVERY_NODE_TIMEOUT)
-        };
+    fn run(&mut self, member: &Member, query: Query<'_>) -> Result<Reply, Report> {
+        let open = |member: &Member| AutonomousConnection::to_member(member, RECOVERY_NODE_TIMEOUT);
         let session = self.0.get(member, open)?;
-        let answer = session.rows(sql);
+        let answer = session.ask(query);
         // After any error the next request gets a new connection.
         if answer.is_err() {
             self.0.close(member.id);

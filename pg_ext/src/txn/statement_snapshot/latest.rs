@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use cluster::NodeId;
 use cluster::metadata::LogVersion;
-use fdw::session::{Call, Everywhere};
+use fdw::session::Everywhere;
 use pg::guc::set_setting;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
@@ -19,6 +19,7 @@ use crate::catalog::registry;
 use crate::node::identity::my_identity;
 use crate::node::serving;
 use crate::node::session_kind::is_node_session;
+use crate::rpc::query::Query;
 
 /// Set by the coordinator in its sessions on other nodes. A setting is undone with its savepoint or transaction.
 static IS_ASKED_FOR: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -97,9 +98,9 @@ pub fn with_latest_rows_on<R>(
         .hint("Use READ COMMITTED, or upgrade all nodes."));
     }
     let others = Everywhere::open(others)?;
-    let ask = |value| {
-        let call = Call::new("SELECT pg_catalog.set_config('shardman.latest_snapshots', $1, true)");
-        others.call(call.text(value), false)?.collect()
+    let ask = |value: &str| -> Result<(), Report> {
+        let sql = "SELECT pg_catalog.set_config('shardman.latest_snapshots', $1, true)";
+        Ok(Query::new(sql, &[&value]).send_to(&others, false)?.collect()?)
     };
     ask("on")?;
     let done = {
