@@ -21,6 +21,7 @@ pub fn name() -> Result<String, Report> {
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
             format!("primary_conninfo cannot be read: {problem}"),
         )
+        .hint("Write primary_conninfo on the standby as keyword=value pairs.")
     })?;
     let default = || Some(setting(c"cluster_name")).filter(|name| !name.is_empty());
     Ok(named.or_else(default).unwrap_or_else(|| "walreceiver".into()))

@@ -217,6 +217,7 @@ impl CreateIndex {
                 PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
                 format!("table {} was dropped meanwhile", self.0.relation),
             )
+            .hint("If the table was created again, repeat the statement.")
         })
     }
 

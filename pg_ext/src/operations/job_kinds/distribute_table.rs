@@ -41,7 +41,8 @@ impl Kind for DistributeTable {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("node {}, which has table {}, was removed", self.node, self.relation),
-            ));
+            )
+            .hint("Create and load the table on a node of the cluster, and distribute it there."));
         }
         Ok(Next::Finished(String::new()))
     }

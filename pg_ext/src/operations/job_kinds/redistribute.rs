@@ -148,7 +148,8 @@ impl Redistribute {
         let me = my_identity()?.node_id;
         let Some(node) = self.0.node().filter(|node| *node != me) else { return Ok(()) };
         let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
-        Err(Report::new(code, format!("node {node}, which has to copy the rows, went down")))
+        Err(Report::new(code, format!("node {node}, which has to copy the rows, went down"))
+            .hint("Try again when shardman.nodes shows the node as active."))
     }
 
     /// Waits until the new tables have their replicas. False if some cannot be made, or the job is

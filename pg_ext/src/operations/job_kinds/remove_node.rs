@@ -259,6 +259,7 @@ impl RemoveNode {
     fn unknown(&self) -> Report {
         let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
         Report::new(code, format!("node {} does not exist", self.node))
+            .hint("Look at shardman.nodes.")
     }
 }
 

@@ -92,7 +92,8 @@ impl RelieveNode {
                 return Err(Report::new(
                     PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                     format!("a replica of node {} has turned out to be incomplete", self.node),
-                ));
+                )
+                .hint("Try again when shardman.replicas shows the replicas as in sync."));
             }
         }
         promote(&chosen)

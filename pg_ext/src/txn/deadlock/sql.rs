@@ -127,7 +127,9 @@ fn on_all_nodes(
 ) -> TableIterator<'static, (name!(node_id, i32), name!(answer, pgrx::JsonB))> {
     let Some(Question { query, is_public, timeout }) = Question::named(question) else {
         let code = PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE;
-        Report::new(code, format!("unrecognized question \"{question}\"")).raise()
+        Report::new(code, format!("unrecognized question \"{question}\""))
+            .hint("This function is internal. Use the views of schema shardman.")
+            .raise()
     };
     // The function runs with its owner's privileges: the outer user is who asks.
     // SAFETY: the functions take no pointers, and a transaction is running.
