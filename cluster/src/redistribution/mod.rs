@@ -8,8 +8,6 @@ mod local_copy;
 mod replicas;
 mod views;
 
-use std::time::Duration;
-
 use crate::digits::parse_digits;
 use crate::identifier::quote_identifier;
 use crate::jobs::JobId;
@@ -41,12 +39,6 @@ pub fn schema_of_job(job: JobId) -> String {
 /// The job that a schema belongs to.
 pub fn job_of_schema(schema: &str) -> Option<JobId> {
     parse_digits(schema.strip_prefix(SCHEMA)?.strip_prefix("job")?).map(JobId)
-}
-
-/// Whether catch-up is close enough for the cutover: the last round was very short, or no shorter than the one before.
-pub fn is_close(took: Duration, before: Option<Duration>) -> bool {
-    const SHORT_ROUND: Duration = Duration::from_millis(50);
-    took <= SHORT_ROUND || before.is_some_and(|before| took >= before)
 }
 
 /// Adds NOT VALID to a statement that creates a foreign key which the rows are known to satisfy. Other statements are
@@ -353,15 +345,6 @@ mod tests {
     fn schemas_tell_their_job() {
         assert_eq!(job_of_schema(&schema_of_job(JobId(7))), Some(JobId(7)));
         assert_eq!(job_of_schema(&schema_of("0a7f")), None);
-    }
-
-    #[test]
-    fn the_rest_waits_for_a_lock_when_it_is_little_or_becomes_no_less() {
-        let [short, long, longer] = [10, 400, 500].map(Duration::from_millis);
-        assert!(is_close(short, None));
-        assert!(!is_close(long, None));
-        assert!(!is_close(long, Some(longer)));
-        assert!(is_close(longer, Some(long)));
     }
 
     #[test]

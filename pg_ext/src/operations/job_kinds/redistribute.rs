@@ -1,9 +1,11 @@
 //! Rebuilds a table with another distribution while it is in use.
 
+use crate::transfer::ChangeSource;
 use std::time::Instant;
 
 use cluster::jobs::{Job, JobKind, JobStatus, Present, Redistribution};
-use cluster::redistribution::{ReplicaWait, is_close};
+use cluster::rebalance::{CatchUpGoal, CaughtUp};
+use cluster::redistribution::ReplicaWait;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -72,7 +74,7 @@ impl Kind for Redistribute {
                         return Ok(Next::Again);
                     }
                     wait_for_replicas(driving, &online)?;
-                    self.catch_up(driving, &online)?;
+                    CapturedKeys { driving, online: &online }.catch_up(CatchUpGoal::ShortRound)?;
                     self.switch(&online, &shape, &keys)?;
                 }
                 keys.iter().try_for_each(ForeignKey::validate)?;
@@ -181,21 +183,6 @@ impl Redistribute {
         }
     }
 
-    /// Applies captured changes until few enough are left for the cutover.
-    fn catch_up(&self, driving: &mut JobDriver, online: &Online<'_>) -> Result<(), Report> {
-        let mut before = None;
-        loop {
-            let began = Instant::now();
-            let count = online.catch_up()?;
-            let took = began.elapsed();
-            if is_close(took, before) {
-                return Ok(());
-            }
-            before = Some(took);
-            driving.set_message(&format!("copies what has changed since: {count} rows"))?;
-        }
-    }
-
     fn switch(&self, online: &Online<'_>, shape: &str, keys: &[ForeignKey]) -> Result<(), Report> {
         let since = transaction::in_transaction(|| online.switch(shape, keys))?;
         log!(
@@ -204,5 +191,21 @@ impl Redistribute {
             self.0.relation
         );
         Ok(())
+    }
+}
+
+/// The changes whose keys the triggers have recorded.
+struct CapturedKeys<'a> {
+    driving: &'a mut JobDriver,
+    online: &'a Online<'a>,
+}
+
+impl ChangeSource for CapturedKeys<'_> {
+    fn apply_round(&mut self) -> Result<CaughtUp, Report> {
+        Ok(CaughtUp { changes: self.online.catch_up()? as u64, ..CaughtUp::default() })
+    }
+
+    fn between_rounds(&mut self, last: &CaughtUp) -> Result<(), Report> {
+        self.driving.set_message(&format!("copies what has changed since: {} rows", last.changes))
     }
 }
