@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 
 use pgrx::prelude::*;
 
+use crate::wait::WaitEvent;
+
 /// The areas that [`init`] was given.
 static REQUESTED: OnceLock<&[&(dyn Area + Sync)]> = OnceLock::new();
 
@@ -184,6 +186,7 @@ unsafe extern "C-unwind" fn startup() {
         }
         areas().for_each(|area| area.find());
     }
+    WaitEvent::register_all();
 }
 
 fn areas() -> impl Iterator<Item = &'static (dyn Area + Sync)> {

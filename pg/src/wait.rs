@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::pg_sys;
 
-use crate::compat::{self, WAIT_EVENT};
+use crate::compat;
 use crate::error::report::Report;
 
 macro_rules! wait_events {
@@ -68,28 +68,29 @@ impl WaitEvent {
 
 /// Waits for `time`, or until another process sets this one's latch.
 #[allow(unsafe_code)]
-pub fn pause(time: Duration) {
+pub fn pause(event: WaitEvent, time: Duration) {
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
     // SAFETY: `MyLatch` belongs to this process for as long as it runs.
     unsafe {
-        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, time.as_millis() as i64, WAIT_EVENT);
+        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, time.as_millis() as i64, event.id());
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
     pgrx::check_for_interrupts!();
 }
 
 /// Waits for all of `time`, even if the latch is set meanwhile.
-pub fn sleep(time: Duration) {
+pub fn sleep(event: WaitEvent, time: Duration) {
     let deadline = Instant::now() + time;
     while let Some(left) =
         deadline.checked_duration_since(Instant::now()).filter(|it| !it.is_zero())
     {
-        pause(left.max(Duration::from_millis(1)));
+        pause(event, left.max(Duration::from_millis(1)));
     }
 }
 
 /// Checks `condition` at once and then after each `interval`. Returns false if it is still false after `timeout`.
 pub fn wait_until(
+    event: WaitEvent,
     timeout: Duration,
     interval: Duration,
     mut condition: impl FnMut() -> Result<bool, Report>,
@@ -99,13 +100,14 @@ pub fn wait_until(
         if begun.elapsed() >= timeout {
             return Ok(false);
         }
-        pause(interval);
+        pause(event, interval);
     }
     Ok(true)
 }
 
 /// Repeats `attempt` after each `interval` while it fails with a transient error. After `timeout` that error is returned.
 pub fn retry<T, E>(
+    event: WaitEvent,
     timeout: Duration,
     interval: Duration,
     is_transient: impl Fn(&E) -> bool,
@@ -114,7 +116,9 @@ pub fn retry<T, E>(
     let begun = Instant::now();
     loop {
         match attempt() {
-            Err(error) if is_transient(&error) && begun.elapsed() < timeout => pause(interval),
+            Err(error) if is_transient(&error) && begun.elapsed() < timeout => {
+                pause(event, interval)
+            }
             result => return result,
         }
     }

@@ -15,7 +15,7 @@ use crate::compat::{self, raw};
 use crate::error::report::Report;
 use crate::session;
 use crate::transaction::{catching_errors, in_transaction};
-use crate::wait::pause;
+use crate::wait::{WaitEvent, pause};
 
 /// Exports the main function of a background worker under `$name`, by which PostgreSQL finds it.
 #[macro_export]
@@ -140,16 +140,16 @@ pub fn reread_settings() -> bool {
 }
 
 /// Waits for `time`, or until another process wakes this worker. Returns false if a shutdown is requested.
-pub fn wait(time: Duration) -> bool {
+pub fn wait(event: WaitEvent, time: Duration) -> bool {
     if !is_shutdown_requested() {
-        pause(time);
+        pause(event, time);
     }
     !is_shutdown_requested()
 }
 
 /// Waits between two passes of a worker, outside of a transaction. A cancel request ends the wait but not the worker.
 pub fn idle(time: Duration) {
-    if let Err(report) = catching_errors(|| Ok(wait(time))) {
+    if let Err(report) = catching_errors(|| Ok(wait(WaitEvent::WorkerIdle, time))) {
         debug1!("shardman: an idle worker was interrupted: {}", report.message);
     }
 }

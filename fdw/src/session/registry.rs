@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pg::interrupts::check_for_interrupts;
+use pg::wait::WaitEvent;
 use pg::{Error, transaction};
 use pgrx::pg_sys;
 
@@ -139,7 +140,9 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
             return Ok(());
         };
         let sockets: Vec<_> = waits.iter().map(|(fd, readiness, _)| (*fd, *readiness)).collect();
-        if let Err(Stop::Interrupted) = wait_for_any(&sockets, deadline, Interrupts::Process) {
+        if let Err(Stop::Interrupted) =
+            wait_for_any(WaitEvent::Connect, &sockets, deadline, Interrupts::Process)
+        {
             check_for_interrupts();
         }
     }
@@ -228,7 +231,7 @@ fn wait_for_turn(
             return Ok(None);
         }
         if !destination.can_be_shared() {
-            pause_for(left);
+            pause_for(WaitEvent::ConnectionSlot, left);
         }
         wait = PoolWait::Briefly;
     }

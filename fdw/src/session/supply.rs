@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use cluster::NodeId;
 use pg::Error;
 use pg::interrupts::check_for_interrupts;
+use pg::wait::WaitEvent;
 
 use super::copy_out::CopyOut;
 use super::{Session, Slot, Target, opening};
@@ -58,7 +59,7 @@ fn open(node: NodeId) -> Result<Session, Error> {
                 if error.is_too_many_connections()
                     && since.elapsed() < CONNECTION_LIMIT_TIMEOUT =>
             {
-                pause_for(pause);
+                pause_for(WaitEvent::ConnectionSlot, pause);
                 pause = (pause * 2).min(LONGEST_PAUSE);
                 attempt = attempt.again()?;
             }

@@ -4,6 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use pg::wait::WaitEvent;
 use postgres_protocol::message::frontend;
 use tls::{Mode, Options, Way};
 
@@ -63,7 +64,7 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
     let mut stream = Stream::connect(&key.address).map_err(lost)?;
     // Dropped before the stream: declared later.
     let mut wait = WaitSet::new(stream.raw_fd(), Readiness::Write);
-    wait.wait(Readiness::Write, Some(deadline), Interrupts::Ignore)?;
+    wait.wait(WaitEvent::RemoteCancel, Readiness::Write, Some(deadline), Interrupts::Ignore)?;
     stream.connected().map_err(lost)?;
     if key.is_encrypted {
         // The server is the one that the session was made with, or the key is of no use there.
@@ -71,7 +72,12 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
         let client = options.client().map_err(|problem| Stop::Lost(problem.to_string()))?;
         let mut negotiation = Negotiation::new(Way::Encrypted, client, "localhost".into());
         while negotiation.step(&mut stream).map_err(lost)?.is_none() {
-            wait.wait(negotiation.readiness(), Some(deadline), Interrupts::Ignore)?;
+            wait.wait(
+                WaitEvent::RemoteCancel,
+                negotiation.readiness(),
+                Some(deadline),
+                Interrupts::Ignore,
+            )?;
         }
     }
     let mut output = BytesMut::new();
@@ -79,7 +85,7 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
     // The message is short enough for a single write.
     stream.write(&output).map_err(lost)?;
     let mut byte = [0u8; 1];
-    wait.wait(Readiness::Read, Some(deadline), Interrupts::Ignore)?;
+    wait.wait(WaitEvent::RemoteCancel, Readiness::Read, Some(deadline), Interrupts::Ignore)?;
     let _ = stream.read(&mut byte);
     Ok(())
 }

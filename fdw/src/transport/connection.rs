@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, BytesMut};
 use pg::RemoteError;
 use pg::interrupts::interrupts_would_be_processed;
+use pg::wait::WaitEvent;
 use postgres_protocol::message::backend::Message;
 use tls::Goodbye;
 
@@ -386,7 +387,7 @@ impl Connection {
                 return Err(Stop::Lost(reason.clone()));
             }
             self.stream.watch();
-            self.wait.wait(self.readiness(), None, interrupts)?;
+            self.wait.wait(WaitEvent::RemoteResult, self.readiness(), None, interrupts)?;
             // Data that is buffered by TLS would not end the next wait.
             while self.receive_once() && self.stream.holds_more() {}
         }
@@ -441,7 +442,9 @@ impl Connection {
             {
                 // Most answers come while this waits. For the others, and to act on
                 // signals, there is the wait set.
-                let outcome = while_waiting(|| self.stream.read_blocking(&mut self.landing));
+                let outcome = while_waiting(WaitEvent::RemoteResult, || {
+                    self.stream.read_blocking(&mut self.landing)
+                });
                 may_block = outcome.is_ok();
                 if self.received(outcome) {
                     self.receive();
@@ -449,7 +452,7 @@ impl Connection {
                 continue;
             }
             self.stream.watch();
-            self.wait.wait(self.readiness(), deadline, interrupts)?;
+            self.wait.wait(WaitEvent::RemoteResult, self.readiness(), deadline, interrupts)?;
             self.receive();
         }
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
 use fallible_iterator::FallibleIterator;
+use pg::wait::WaitEvent;
 use pg::{RemoteError, SqlState};
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{
@@ -125,7 +126,12 @@ impl Opening {
                 return Ok(connection);
             }
             let Some(attempt) = &mut self.attempt else { continue };
-            match attempt.wait.wait(attempt.readiness(), Some(attempt.deadline), interrupts) {
+            match attempt.wait.wait(
+                WaitEvent::Connect,
+                attempt.readiness(),
+                Some(attempt.deadline),
+                interrupts,
+            ) {
                 Err(Stop::Interrupted) => return Err(OpeningError::Interrupted),
                 Err(stop) => {
                     if let Some(attempt) = self.attempt.take() {

@@ -13,6 +13,7 @@ use std::ptr;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
+use pg::wait::WaitEvent;
 use tls::{Goodbye, Keys};
 
 use super::stream::wait_in_kernel;
@@ -132,7 +133,7 @@ pub fn take_from_pool(server: usize, wait: PoolWait) -> Option<(Pooled, Vec<u8>)
     };
     let read = match wait {
         PoolWait::Never => receive(flags | libc::MSG_DONTWAIT),
-        PoolWait::Briefly => while_waiting(|| receive(flags)),
+        PoolWait::Briefly => while_waiting(WaitEvent::ConnectionSlot, || receive(flags)),
     };
     note.truncate(usize::try_from(read).ok()?);
     // SAFETY: the kernel has filled the control part in; a descriptor that came is ours.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use pg::compat;
 use pg::interrupts::{check_for_interrupts, interrupts_would_be_processed};
+use pg::wait::WaitEvent;
 use pgrx::pg_sys;
 
 /// Whether a wait ends when the user cancels.
@@ -60,17 +61,17 @@ impl Readiness {
 
 /// Does something that waits in the kernel, shown in `pg_stat_activity` as the waits
 /// of a [`WaitSet`] are.
-pub fn while_waiting<R>(wait: impl FnOnce() -> R) -> R {
+pub fn while_waiting<R>(event: WaitEvent, wait: impl FnOnce() -> R) -> R {
     // SAFETY: this process's own entry, or a stand-in for it; others only read it.
     let show = |event| unsafe { pg_sys::my_wait_event_info.write_volatile(event) };
-    show(compat::WAIT_EVENT);
+    show(event.id());
     let outcome = wait();
     show(0);
     outcome
 }
 
 /// Sleeps for all of `pause`. Interrupts are processed before and during the sleep.
-pub fn pause_for(pause: Duration) {
+pub fn pause_for(event: WaitEvent, pause: Duration) {
     let until = Instant::now() + pause;
     loop {
         check_for_interrupts();
@@ -81,7 +82,7 @@ pub fn pause_for(pause: Duration) {
         let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
         // SAFETY: `MyLatch` belongs to this process for as long as it runs.
         unsafe {
-            pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, millis(left), compat::WAIT_EVENT);
+            pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, millis(left), event.id());
             pg_sys::ResetLatch(pg_sys::MyLatch);
         }
     }
@@ -89,6 +90,7 @@ pub fn pause_for(pause: Duration) {
 
 /// Returns when one of several sockets may be ready.
 pub fn wait_for_any(
+    event: WaitEvent,
     sockets: &[(RawFd, Readiness)],
     deadline: Instant,
     interrupts: Interrupts,
@@ -102,7 +104,7 @@ pub fn wait_for_any(
             pg_sys::AddWaitEventToSet(set.set, readiness.mask(), *fd, no_latch, nobody);
         }
     }
-    set.wait(*readiness, Some(deadline), interrupts)
+    set.wait(event, *readiness, Some(deadline), interrupts)
 }
 
 impl WaitSet {
@@ -134,6 +136,7 @@ impl WaitSet {
     /// Returns when the socket may be ready.
     pub fn wait(
         &mut self,
+        event: WaitEvent,
         readiness: Readiness,
         deadline: Option<Instant>,
         interrupts: Interrupts,
@@ -161,19 +164,13 @@ impl WaitSet {
                 }
             };
             // SAFETY: one event fits the array of one; guarded.
-            let (occurred, event) = unsafe {
-                let mut event: pg_sys::WaitEvent = std::mem::zeroed();
-                let n = pg_sys::WaitEventSetWait(
-                    self.set,
-                    timeout,
-                    &raw mut event,
-                    1,
-                    compat::WAIT_EVENT,
-                );
-                (n, event)
+            let (occurred, ready) = unsafe {
+                let mut ready: pg_sys::WaitEvent = std::mem::zeroed();
+                let n = pg_sys::WaitEventSetWait(self.set, timeout, &raw mut ready, 1, event.id());
+                (n, ready)
             };
             if occurred > 0 {
-                if event.events & pg_sys::WL_LATCH_SET != 0 {
+                if ready.events & pg_sys::WL_LATCH_SET != 0 {
                     // SAFETY: `MyLatch` belongs to this process for as long as it runs.
                     unsafe { pg_sys::ResetLatch(pg_sys::MyLatch) };
                 } else {

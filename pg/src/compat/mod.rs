@@ -83,9 +83,6 @@ pub fn register_wait_event(name: &std::ffi::CStr) -> u32 {
     unsafe { pg_sys::WaitEventExtensionNew(name.as_ptr()) }
 }
 
-/// The wait event that `pg_stat_activity` shows. PostgreSQL 17 has named ones.
-pub const WAIT_EVENT: u32 = pg_sys::PG_WAIT_EXTENSION;
-
 mod imported {
     #[allow(unused_imports)]
     use pgrx::pg_sys::ffi;

@@ -7,6 +7,7 @@ use cluster::jobs::{self, Ending, Job, JobAnswer, JobCommand, JobId, TaskStatus}
 use cluster::metadata::{Metadata, NodeState};
 use cluster::{LogIndex, NodeId};
 use pg::json::to_json;
+use pg::wait::WaitEvent;
 use pg::{Report, transaction, wait};
 use pgrx::prelude::*;
 use serde::Serialize;
@@ -63,7 +64,7 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
                         let state = driving.job.state.clone();
                         driving.save_with_message(state, message)?;
                     }
-                    wait::pause(pause);
+                    wait::pause(WaitEvent::Job, pause);
                     pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
                 } else {
                     driving.propose(|job| JobCommand::Fail {

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use cluster::jobs::{Job, JobCommand, JobId, TaskStatus};
 use cluster::{LogIndex, NodeId};
+use pg::wait::WaitEvent;
 use pg::{Report, transaction, wait};
 use pgrx::prelude::*;
 
@@ -41,7 +42,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
                 let line = errors::line(&report);
                 log!("shardman: job {id}: {line}");
                 tasking.report(TaskStatus::InProgress, line)?;
-                wait::pause(pause);
+                wait::pause(WaitEvent::Job, pause);
                 pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
             }
             Err(report) => {

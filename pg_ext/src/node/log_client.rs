@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use cluster::LogIndex;
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, Refusal};
 use pg::Report;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use raft::{
     FrameReader, RaftError, Request, Response, decode_response, encode_request, socket_path,
@@ -36,15 +37,24 @@ thread_local! {
 
 /// Sends a request and waits for the answer. The wait can be canceled.
 pub fn ask(request: &Request) -> Result<Response, Report> {
-    try_ask(request)?.map_err(log_error)
+    ask_showing(WaitEvent::MetadataLog, request)
+}
+
+/// Sends a request and waits for the answer, with `event` in `pg_stat_activity`.
+pub fn ask_showing(event: WaitEvent, request: &Request) -> Result<Response, Report> {
+    exchange(event, request)?.map_err(log_error)
 }
 
 /// Sends a request and waits for the answer. The inner error is the metadata log's own answer.
 pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report> {
+    exchange(WaitEvent::MetadataLog, request)
+}
+
+fn exchange(event: WaitEvent, request: &Request) -> Result<Result<Response, RaftError>, Report> {
     let bytes = encode_request(request).map_err(log_error)?;
     let kept = CONNECTION.with_borrow_mut(Option::take);
     if let Some(mut connection) = kept
-        && let Ok(answer) = connection.call(&bytes)
+        && let Ok(answer) = connection.call(event, &bytes)
     {
         CONNECTION.set(Some(connection));
         return Ok(answer);
@@ -52,7 +62,7 @@ pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report>
     // There was no connection, or its worker has restarted and answered nothing on it. The state machine guards against
     // the repetition of a request that changes the log.
     let mut connection = Connection::open().map_err(unreachable_worker)?;
-    let answer = connection.call(&bytes).map_err(unreachable_worker)?;
+    let answer = connection.call(event, &bytes).map_err(unreachable_worker)?;
     CONNECTION.set(Some(connection));
     Ok(answer)
 }
@@ -77,13 +87,17 @@ impl Connection {
         Ok(Connection { stream, reader: FrameReader::new() })
     }
 
-    fn call(&mut self, mut request: &[u8]) -> std::io::Result<Result<Response, RaftError>> {
+    fn call(
+        &mut self,
+        event: WaitEvent,
+        mut request: &[u8],
+    ) -> std::io::Result<Result<Response, RaftError>> {
         let deadline = Instant::now() + METADATA_REQUEST_TIMEOUT;
         while !request.is_empty() {
             match self.stream.write(request) {
                 Ok(written) => request = &request[written..],
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.wait(pg_sys::WL_SOCKET_WRITEABLE, deadline)?;
+                    self.wait(event, pg_sys::WL_SOCKET_WRITEABLE, deadline)?;
                 }
                 Err(error) => return Err(error),
             }
@@ -99,7 +113,7 @@ impl Connection {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 Ok(read) => self.reader.extend(&chunk[..read]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.wait(pg_sys::WL_SOCKET_READABLE, deadline)?;
+                    self.wait(event, pg_sys::WL_SOCKET_READABLE, deadline)?;
                 }
                 Err(error) => return Err(error),
             }
@@ -108,7 +122,7 @@ impl Connection {
 
     /// Waits for the socket; raises what CHECK_FOR_INTERRUPTS raises.
     #[allow(unsafe_code)]
-    fn wait(&self, direction: u32, deadline: Instant) -> std::io::Result<()> {
+    fn wait(&self, event: WaitEvent, direction: u32, deadline: Instant) -> std::io::Result<()> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Err(ErrorKind::TimedOut.into());
@@ -124,7 +138,7 @@ impl Connection {
                 events as i32,
                 self.stream.as_raw_fd(),
                 left.as_millis() as i64,
-                pg_sys::PG_WAIT_EXTENSION,
+                event.id(),
             );
             pg_sys::ResetLatch(pg_sys::MyLatch);
         }

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use cluster::NodeId;
+use pg::wait::WaitEvent;
 use pg::{Report, syscache, wait};
 use pgrx::prelude::*;
 
@@ -11,12 +12,12 @@ use crate::timeouts::{CATALOG_APPLY_TIMEOUT, CATALOG_POLL_INTERVAL};
 
 /// Waits until `shardman.node` of this server has the node.
 pub fn wait_until_listed(node: NodeId) -> Result<(), Report> {
-    wait_until(|| Ok(registry()?.member(node).is_some()), "the new member to appear")
+    wait_for_catalogs(|| Ok(registry()?.member(node).is_some()), "the new member to appear")
 }
 
 /// Waits until `shardman.node` of this server has the node as active.
 pub fn wait_until_active(node: NodeId) -> Result<(), Report> {
-    wait_until(
+    wait_for_catalogs(
         || Ok(registry()?.member(node).is_some_and(|member| member.is_active)),
         "the new member to become active",
     )
@@ -24,7 +25,7 @@ pub fn wait_until_active(node: NodeId) -> Result<(), Report> {
 
 /// Polls `condition` with a fresh snapshot until it holds. The wait has a timeout and can be canceled.
 #[allow(unsafe_code)]
-pub fn wait_until(
+pub fn wait_for_catalogs(
     mut condition: impl FnMut() -> Result<bool, Report>,
     what: &str,
 ) -> Result<(), Report> {
@@ -45,6 +46,6 @@ pub fn wait_until(
         // Nobody should have to wait for a snapshot that served only for polling.
         // SAFETY: PostgreSQL takes a new catalogue snapshot when it needs one.
         unsafe { pg_sys::InvalidateCatalogSnapshot() };
-        wait::pause(CATALOG_POLL_INTERVAL);
+        wait::pause(WaitEvent::CatalogUpdate, CATALOG_POLL_INTERVAL);
     }
 }

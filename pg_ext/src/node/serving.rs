@@ -10,6 +10,7 @@ use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::session::{is_standby, is_superuser};
 use pg::shared_memory::Shared;
+use pg::wait::WaitEvent;
 use pg::{Report, clock, syscache, wait};
 use pgrx::prelude::*;
 use raft::{RaftError, Request};
@@ -90,7 +91,7 @@ pub fn wait_for_names() {
     while serving() != Serving::Yes
         && clock::now() < begun + STARTUP_NAMES_TIMEOUT.as_millis() as u64
     {
-        wait::pause(SERVING_POLL_INTERVAL);
+        wait::pause(WaitEvent::Serving, SERVING_POLL_INTERVAL);
         has_waited = true;
     }
     if has_waited {
@@ -236,7 +237,7 @@ pub fn note_return() {
 pub fn wait_for_return() {
     let until = serving_state().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
     while is_cut_off() && clock::now() < until {
-        wait::pause(SERVING_POLL_INTERVAL);
+        wait::pause(WaitEvent::Serving, SERVING_POLL_INTERVAL);
     }
 }
 
@@ -438,7 +439,8 @@ fn refuse_former_tables(relations: &[pg_sys::Oid]) -> Result<(), Report> {
 /// Waits, with a timeout, for the end of a join: the node hears of it a moment after the member that has made it.
 fn wait_until_joined() -> Result<(), Report> {
     let has_joined = || Ok(!is_joining() || is_node_session());
-    if wait::wait_until(LEASE_WAIT_TIMEOUT, SERVING_POLL_INTERVAL, has_joined)? {
+    if wait::wait_until(WaitEvent::Serving, LEASE_WAIT_TIMEOUT, SERVING_POLL_INTERVAL, has_joined)?
+    {
         return Ok(());
     }
     Err(Report::new(
@@ -504,7 +506,7 @@ pub fn wait_until_served() -> Result<(), Report> {
         begun.elapsed() < timeout
     };
     while goes_on() {
-        wait::pause(SERVING_POLL_INTERVAL);
+        wait::pause(WaitEvent::Serving, SERVING_POLL_INTERVAL);
     }
     check_membership()?;
     let why = match serving() {

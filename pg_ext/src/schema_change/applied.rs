@@ -78,7 +78,7 @@ pub fn wait_for(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
 
 fn wait_until_applied(tail: DdlTail, is_alone: bool) -> Result<(), Report> {
     let begun = Instant::now();
-    member_list::wait_until(
+    member_list::wait_for_catalogs(
         || {
             if is_alone {
                 let_index_builds_go_on();

@@ -13,7 +13,7 @@ use std::time::Instant;
 use cluster::TokenId;
 use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlRefusal, EntryKind};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
-use pg::wait::pause;
+use pg::wait::{WaitEvent, pause};
 use pg::{Report, session};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
@@ -151,7 +151,7 @@ fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
                 EntryKind::Intent => Err(error),
             };
         }
-        pause(DDL_APPEND_RETRY_INTERVAL);
+        pause(WaitEvent::MetadataLog, DDL_APPEND_RETRY_INTERVAL);
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use cluster::TableId;
 use cluster::ddl::{Coverage, Locks, NodeCommand, TableLock};
 use fdw::session;
-use pg::wait::pause;
+use pg::wait::{WaitEvent, pause};
 use pg::{Report, compat, locks, transaction};
 use pgrx::prelude::*;
 
@@ -114,7 +114,7 @@ fn lock_parents(
                 if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE && !is_over => {}
             tried => return tried,
         }
-        pause(Duration::from_millis(u64::from(within)));
+        pause(WaitEvent::TableLock, Duration::from_millis(u64::from(within)));
         within = (2 * within).min(LONGEST_TRY_MS);
     }
 }

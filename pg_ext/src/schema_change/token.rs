@@ -10,6 +10,7 @@ use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlRefusal, DdlTail, TokenHolder};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
 use cluster::{LogIndex, TokenId};
 use pg::Report;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
@@ -105,7 +106,10 @@ fn wait_for_grant(
         }
         let until = deadline.map_or(again, |deadline| deadline.min(again));
         let limit_ms = until.saturating_duration_since(now).as_millis() as u64 + 1;
-        match log_client::ask(&Request::WatchDdl { after: seen, limit_ms })? {
+        match log_client::ask_showing(
+            WaitEvent::DdlLock,
+            &Request::WatchDdl { after: seen, limit_ms },
+        )? {
             Response::Ddl(view) => {
                 if let Some(token) = view.token.filter(|token| token.holder == holder) {
                     return Ok(Some((token.id, view.tail)));

@@ -3,6 +3,7 @@
 use std::ptr::null_mut;
 
 use cluster::rebalance::Lsn;
+use pg::wait::WaitEvent;
 use pg::{Report, compat, rows, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
@@ -104,7 +105,7 @@ pub fn drop_slot(name: &str) -> Result<(), Report> {
         );
         let Some(reader) = rows::select::<i32>(&query, &[])?.pop() else { break };
         select(&format!("SELECT pg_catalog.pg_terminate_backend({reader})"))?;
-        wait::pause(SLOT_RELEASE_POLL_INTERVAL);
+        wait::pause(WaitEvent::Transfer, SLOT_RELEASE_POLL_INTERVAL);
     }
     select(&format!(
         "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pg::wait;
+use pg::wait::WaitEvent;
 
 use crate::settings;
 use crate::timeouts::TRANSFER_MAX_THROTTLE_DELAY;
@@ -45,7 +46,10 @@ impl Throttle {
             if left == 0 {
                 return;
             }
-            wait::pause(Duration::from_millis(left).min(TRANSFER_MAX_THROTTLE_DELAY));
+            wait::pause(
+                WaitEvent::Throttle,
+                Duration::from_millis(left).min(TRANSFER_MAX_THROTTLE_DELAY),
+            );
         }
     }
 }

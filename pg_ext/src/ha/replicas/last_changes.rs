@@ -3,6 +3,7 @@
 use cluster::metadata::Metadata;
 use cluster::txn::{Gid, Incarnation};
 use cluster::{NodeId, PartitionNumber, TableId};
+use pg::wait::WaitEvent;
 use pg::{OrRaise, Report, wait};
 use pgrx::prelude::*;
 
@@ -117,9 +118,13 @@ fn record_resolved(source: NodeId, lost_incarnation: i64) -> Result<(), Report> 
 /// Waits for the worker that has the journal open to end.
 fn open_journal(source: NodeId) -> Result<Journal, Report> {
     let is_in_use = |report: &Report| report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE;
-    wait::retry(JOURNAL_RELEASE_TIMEOUT, JOURNAL_RELEASE_POLL_INTERVAL, is_in_use, || {
-        Journal::open(source)
-    })
+    wait::retry(
+        WaitEvent::ReplicaApply,
+        JOURNAL_RELEASE_TIMEOUT,
+        JOURNAL_RELEASE_POLL_INTERVAL,
+        is_in_use,
+        || Journal::open(source),
+    )
 }
 
 fn undecided(gid: &str) -> Report {

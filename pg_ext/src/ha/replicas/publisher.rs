@@ -8,6 +8,7 @@ use cluster::sharding::{LEAF_SCHEMA, LeafName};
 use cluster::{NodeId, TableId};
 use pg::json::read_answer;
 use pg::rows::{self, Required};
+use pg::wait::WaitEvent;
 use pg::{Report, compat, locks, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
@@ -108,7 +109,7 @@ pub fn lagging_replica_nodes(replica_nodes: &[NodeId]) -> Result<Vec<NodeId>, Re
         if late.is_empty() || begun.elapsed() > REPLICA_DRAIN_TIMEOUT {
             return Ok(late);
         }
-        wait::pause(REPLICA_DRAIN_POLL_INTERVAL);
+        wait::pause(WaitEvent::ReplicaApply, REPLICA_DRAIN_POLL_INTERVAL);
     }
 }
 

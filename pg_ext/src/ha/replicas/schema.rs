@@ -7,6 +7,7 @@ use cluster::ddl::{DroppedReplicas, NodeCommand};
 use cluster::sharding::{LeafName, REPLICA_SCHEMA};
 use cluster::{NodeId, TableId};
 use pg::relation::qualified_name;
+use pg::wait::WaitEvent;
 use pg::{Report, locks, wait};
 use pgrx::prelude::*;
 
@@ -181,7 +182,7 @@ pub fn wait_until_applied(source: NodeId, deadline: Instant) -> Result<bool, Rep
         if Instant::now() > deadline || receiver::waits_for_this_session(source)? {
             return Ok(false);
         }
-        wait::pause(REPLICA_APPLY_POLL_INTERVAL);
+        wait::pause(WaitEvent::ReplicaApply, REPLICA_APPLY_POLL_INTERVAL);
     }
     Ok(true)
 }

@@ -8,6 +8,7 @@ use cluster::environment;
 use cluster::rebalance::Lsn;
 use pg::compat::walreceiver::{self, Receiving};
 use pg::strings::text_of;
+use pg::wait::WaitEvent;
 use pg::{Report, clock, compat};
 use pgrx::prelude::*;
 
@@ -140,7 +141,7 @@ impl Stream {
         // SAFETY: `receive` created the set when it returned `Message::None`; `event` has room for one event.
         unsafe {
             let (mut event, millis) = (std::mem::zeroed(), time.as_millis() as i64);
-            let reason = pg_sys::PG_WAIT_EXTENSION;
+            let reason = WaitEvent::ReplicaStream.id();
             pg_sys::WaitEventSetWait(self.wait, millis, &raw mut event, 1, reason);
             pg_sys::ResetLatch(pg_sys::MyLatch);
         }

@@ -7,6 +7,7 @@ use cluster::NodeId;
 use pg::Report;
 use pg::session::is_standby;
 use pg::transaction::in_transaction;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 
 use super::receiver;
@@ -21,7 +22,7 @@ use crate::timeouts::{STANDBY_PROMOTION_POLL_INTERVAL, STANDBY_PROMOTION_QUERY_T
 pub fn wait_until_promoted() -> bool {
     let (mut candidate, mut has_place) = (Candidate::default(), false);
     while is_standby() {
-        if !worker::wait(STANDBY_PROMOTION_POLL_INTERVAL) {
+        if !worker::wait(WaitEvent::Promotion, STANDBY_PROMOTION_POLL_INTERVAL) {
             return false;
         }
         worker::reread_settings();

@@ -17,6 +17,7 @@ use cluster::identifier::quote_identifier;
 use cluster::jobs::{Ending, IndexBuild, JobId};
 use pg::relation::qualified_name;
 use pg::strings::text_of;
+use pg::wait::WaitEvent;
 use pg::{Report, syscache, transaction, wait};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -127,7 +128,7 @@ impl CreateIndex {
         let id = tasking.job.id;
         // A node that has just returned may lack the table, or have outdated rows. Canceling the job ends this wait.
         while !serving::is_serving() {
-            wait::pause(INDEX_BUILD_SERVING_POLL_INTERVAL);
+            wait::pause(WaitEvent::Serving, INDEX_BUILD_SERVING_POLL_INTERVAL);
         }
         let leaves = leaves_of(self.0.table)?;
         let there = loose_indexes_of(self.0.table)?;

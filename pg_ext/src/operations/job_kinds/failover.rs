@@ -9,6 +9,7 @@ use cluster::sharding::{
     FailoverPlan, PROMOTION_LOCK_TIMEOUT, Place, Replicated, Survey, plan_failover,
 };
 use fdw::session;
+use pg::wait::WaitEvent;
 use pg::{Report, transaction, wait};
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -49,7 +50,7 @@ impl Kind for ReplaceNode {
             log!("shardman: failover of node {}: {message}", self.node);
         }
         driving.set_message(&message)?;
-        wait::pause(pause);
+        wait::pause(WaitEvent::Job, pause);
         Ok(Next::Again)
     }
 

@@ -6,6 +6,7 @@ use cluster::LogIndex;
 use cluster::jobs::{JobCommand, JobId, JobKind, RebalanceGoal};
 use cluster::metadata::Metadata;
 use cluster::rebalance::{Campaign, CampaignStep, PlannedMove};
+use pg::wait::WaitEvent;
 use pg::{Report, transaction, wait};
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +51,7 @@ impl Kind for Rebalance {
                     // A moved partition is smaller than it was, so balancing by size would never end.
                     let is_enough = self.0.by_size && !campaign.is_new() && !has_failed;
                     if has_failed {
-                        wait::pause(REBALANCE_RETRY_INTERVAL);
+                        wait::pause(WaitEvent::Job, REBALANCE_RETRY_INTERVAL);
                     }
                     let plan = match is_enough {
                         true => Vec::new(),

@@ -8,6 +8,7 @@ use cluster::jobs::{JobId, JobKind};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal, RemovalObstacle};
 use pg::rows::Required;
 use pg::session::current_user;
+use pg::wait::WaitEvent;
 use pg::{OrRaise, Report, transaction, wait};
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -62,7 +63,7 @@ impl Kind for RemoveNode {
                 transaction::in_transaction(|| self.settle_its_intent())?;
                 if let Some(reason) = transaction::in_transaction(|| self.reason_to_wait(&name))? {
                     driving.set_message(&reason)?;
-                    wait::pause(NODE_REMOVAL_POLL_INTERVAL);
+                    wait::pause(WaitEvent::Job, NODE_REMOVAL_POLL_INTERVAL);
                     return Ok(Next::Again);
                 }
                 driving.save(&State::Removing { connstr, name })?;
@@ -242,13 +243,13 @@ impl RemoveNode {
         &self,
         others: &mut [(String, AutonomousConnection)],
     ) -> Result<(), Report> {
-        member_list::wait_until(
+        member_list::wait_for_catalogs(
             || Ok(registry()?.member(self.node).is_none()),
             "the node to be gone",
         )?;
         for (name, session) in others {
             let sql = "SELECT 1 FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
-            member_list::wait_until(
+            member_list::wait_for_catalogs(
                 || Ok(session.ask(Query::new(sql, &[&self.node]))?.is_empty()),
                 &format!("node \"{name}\" to take notice of the removal"),
             )?;

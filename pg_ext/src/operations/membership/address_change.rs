@@ -35,7 +35,7 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
         check_who_answers(member, &connstr)?;
     }
     propose(MetadataCommand::SetAddress { node, connstr: connstr.clone() })?;
-    member_list::wait_until(
+    member_list::wait_for_catalogs(
         || Ok(registry()?.member(node).is_none_or(|member| member.connstr == connstr)),
         "the new address to be known here",
     )

@@ -424,7 +424,7 @@ fn wait_until_active_everywhere(
 ) -> Result<(), Report> {
     member_list::wait_until_active(node)?;
     for (name, session) in others {
-        member_list::wait_until(
+        member_list::wait_for_catalogs(
             || {
                 let sql = "SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
                 let state = session.ask(Query::new(sql, &[&node]))?.optional::<String>()?;

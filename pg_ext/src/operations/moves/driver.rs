@@ -12,6 +12,7 @@ use cluster::rebalance::{
 };
 use pg::json::{read_answer, to_json};
 use pg::transaction::in_transaction;
+use pg::wait::WaitEvent;
 use pg::{Report, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
@@ -246,7 +247,7 @@ impl<'a> Driver<'a> {
             if let Some(holders) = self.holders_of_locks() {
                 (self.report_progress)(&format!("the switch waits for locks: {holders}"))?;
                 if last_try.elapsed() < BLOCKED_CUTOVER_RETRY_INTERVAL {
-                    wait::pause(MOVE_CATCH_UP_INTERVAL);
+                    wait::pause(WaitEvent::Transfer, MOVE_CATCH_UP_INTERVAL);
                     continue;
                 }
             }
@@ -266,7 +267,7 @@ impl<'a> Driver<'a> {
                     }
                     last_logged = Some(report.message);
                     timeout_ms = timeout_ms.saturating_mul(2).min(longest);
-                    wait::pause(CUTOVER_RETRY_INTERVAL);
+                    wait::pause(WaitEvent::Transfer, CUTOVER_RETRY_INTERVAL);
                 }
                 Err(report) => return Err(report),
             }
@@ -368,7 +369,7 @@ impl ChangeSource for SlotChanges<'_> {
 
     fn between_rounds(&mut self, last: &CaughtUp) -> Result<(), Report> {
         if last.changes == 0 {
-            wait::pause(MOVE_CATCH_UP_INTERVAL);
+            wait::pause(WaitEvent::Transfer, MOVE_CATCH_UP_INTERVAL);
         }
         Ok(())
     }

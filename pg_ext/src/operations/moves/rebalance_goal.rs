@@ -7,6 +7,7 @@ use cluster::jobs::RebalanceGoal;
 use cluster::rebalance::{Balance, Group, PlannedMove, owed_to_pins, plan_around};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::json::read_answer;
+use pg::wait::WaitEvent;
 use pg::{Report, wait};
 use pgrx::prelude::*;
 use serde::Deserialize;
@@ -126,7 +127,7 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
             .detail("A partition has moved, and not every node has heard of it.")
             .hint("Try again in a moment."));
         }
-        wait::pause(SHARD_MAP_AGREEMENT_POLL_INTERVAL);
+        wait::pause(WaitEvent::CatalogUpdate, SHARD_MAP_AGREEMENT_POLL_INTERVAL);
     }
 }
 

@@ -8,6 +8,7 @@ use cluster::{NodeId, TableId, environment};
 use pg::guc::set_setting;
 use pg::json::to_json;
 use pg::relation::owner_of;
+use pg::wait::WaitEvent;
 use pg::{OrRaise, Report, locks, wait};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
@@ -101,7 +102,7 @@ impl Nodes {
         let rows = query()?;
         let end = start + start.elapsed().div_f64(self.effort);
         while let left @ 1.. = end.saturating_duration_since(Instant::now()).as_millis() {
-            wait::pause(Duration::from_millis(left as u64));
+            wait::pause(WaitEvent::Throttle, Duration::from_millis(left as u64));
         }
         Ok(rows)
     }
@@ -118,7 +119,7 @@ impl Nodes {
                 (Err(report), Some(next))
                     if report.code == PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE =>
                 {
-                    wait::pause(next.pause);
+                    wait::pause(WaitEvent::Snapshot, next.pause);
                 }
                 (done, _) => return done,
             }

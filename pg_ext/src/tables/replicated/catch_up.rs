@@ -6,6 +6,7 @@ use pg::Report;
 use pg::guc::with_settings;
 use pg::relation::{owner_name, owner_of, qualified_name};
 use pg::transaction::in_transaction;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -122,7 +123,7 @@ fn wait_until_seen_active(own: &Member, member: &Member) -> Result<(), Report> {
         if session.column(&sql)?.first().is_some_and(|state| state == "active") {
             return Ok(());
         }
-        if !worker::wait(ACTIVATION_POLL_INTERVAL) {
+        if !worker::wait(WaitEvent::CatalogUpdate, ACTIVATION_POLL_INTERVAL) {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
                 "the server is shutting down",

@@ -19,7 +19,7 @@ use cluster::row_log::{
 };
 use cluster::txn::TransactionName;
 use pg::Report;
-use pg::wait::pause;
+use pg::wait::{WaitEvent, pause};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
@@ -269,7 +269,7 @@ fn append(
                 RowEntryKind::Intent => Err(error),
             };
         }
-        pause(ROW_LOG_APPEND_RETRY_INTERVAL);
+        pause(WaitEvent::RowLog, ROW_LOG_APPEND_RETRY_INTERVAL);
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::row_log::{MAX_ROW_LOGS, RowLogId, RowLogPosition};
 use pg::shared_memory::Shared;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 
 /// The longest sleep before a waiting process checks its deadline.
@@ -117,7 +118,7 @@ pub fn wait_for(log: RowLogId, wanted: RowLogPosition, timeout: Duration) -> boo
         while position(log) < wanted && Instant::now() < deadline {
             let left = deadline.saturating_duration_since(Instant::now()).as_millis() as i64;
             let time = left.clamp(1, MAX_SLEEP_MS);
-            pg_sys::ConditionVariableTimedSleep(moved, time, pg_sys::PG_WAIT_EXTENSION);
+            pg_sys::ConditionVariableTimedSleep(moved, time, WaitEvent::RowLog.id());
         }
         pg_sys::ConditionVariableCancelSleep();
     }

@@ -11,7 +11,7 @@ use cluster::identifier::quote_identifier;
 use pg::guc::with_settings;
 use pg::relation::{owner_of, qualified_name};
 use pg::rows::Required;
-use pg::wait::pause;
+use pg::wait::{WaitEvent, pause};
 use pg::{Report, session, syscache};
 use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid};
 use pgrx::prelude::*;
@@ -133,7 +133,7 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
         if missed.get_or_insert_with(Instant::now).elapsed() > UNIQUE_CONFLICT_TIMEOUT {
             return Ok(None);
         }
-        pause(UNIQUE_CONFLICT_POLL_INTERVAL);
+        pause(WaitEvent::UniqueConflict, UNIQUE_CONFLICT_POLL_INTERVAL);
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use cluster::txn::Closing;
 use pg::Report;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 
 use super::memory::gate;
@@ -23,7 +24,9 @@ pub fn close(closing: Closing) -> Result<(), Report> {
     open();
     let deadline = Instant::now() + closing.drain;
     if closing.is_turnstile
-        && !gate.wait_until(deadline, GATE_CLOSE_POLL_INTERVAL, || gate.turnstile().lets_in())
+        && !gate.wait_until(WaitEvent::Snapshot, deadline, GATE_CLOSE_POLL_INTERVAL, || {
+            gate.turnstile().lets_in()
+        })
     {
         return Err(busy("Snapshots and commits before it take too long."));
     }
@@ -32,9 +35,9 @@ pub fn close(closing: Closing) -> Result<(), Report> {
     };
     // From here on an error or the end of the session opens it (ABORT callback).
     HOLD.set(Some(hold));
-    if gate
-        .wait_until(deadline, GATE_CLOSE_POLL_INTERVAL, || gate.inside() == 0 && gate.is_settled())
-    {
+    if gate.wait_until(WaitEvent::Snapshot, deadline, GATE_CLOSE_POLL_INTERVAL, || {
+        gate.inside() == 0 && gate.is_settled()
+    }) {
         return Ok(());
     }
     let detail = match gate.inside() {

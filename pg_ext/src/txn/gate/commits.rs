@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::ffi::c_void;
 use std::time::{Duration, Instant};
 
+use pg::wait::WaitEvent;
 use pg::{Report, clock};
 use pgrx::prelude::*;
 
@@ -76,7 +77,7 @@ fn wait_for_opening(gate: &Gate) {
     gate.join_queue();
     let until = gate.closed_until().map_or(0, |until| until.saturating_sub(clock::now()));
     let deadline = Instant::now() + Duration::from_millis(until);
-    gate.wait_until(deadline, GATE_OPEN_POLL_INTERVAL, || !gate.is_closed());
+    gate.wait_until(WaitEvent::CommitGate, deadline, GATE_OPEN_POLL_INTERVAL, || !gate.is_closed());
     leave_queue();
 }
 

@@ -1,6 +1,7 @@
 //! Second phases that a backend left unfinished: no snapshot of the cluster is
 //! taken until recovery has carried them out.
 
+use pg::wait::WaitEvent;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 
@@ -32,5 +33,7 @@ pub fn settle(incident: u64) {
 /// off.
 pub fn await_settlement(incident: u64, deadline: Instant) -> bool {
     let Some(gate) = gate() else { return true };
-    gate.wait_until(deadline, SETTLEMENT_POLL_INTERVAL, || gate.settled.load(SeqCst) >= incident)
+    gate.wait_until(WaitEvent::Snapshot, deadline, SETTLEMENT_POLL_INTERVAL, || {
+        gate.settled.load(SeqCst) >= incident
+    })
 }

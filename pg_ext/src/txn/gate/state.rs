@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster::txn::Turnstile;
 use pg::clock::now;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 
 use super::in_doubt_checks::InDoubtChecks;
@@ -173,6 +174,7 @@ impl Gate {
     #[allow(unsafe_code)]
     pub fn wait_until(
         &self,
+        event: WaitEvent,
         deadline: Instant,
         period: Duration,
         mut is_done: impl FnMut() -> bool,
@@ -187,13 +189,7 @@ impl Gate {
             }
             let millis = left.min(period).as_millis() as std::ffi::c_long + 1;
             // SAFETY: an error unwinds, and the transaction's abort cancels the sleep.
-            unsafe {
-                pg_sys::ConditionVariableTimedSleep(
-                    self.moved.get(),
-                    millis,
-                    pg_sys::PG_WAIT_EXTENSION,
-                )
-            };
+            unsafe { pg_sys::ConditionVariableTimedSleep(self.moved.get(), millis, event.id()) };
         };
         // SAFETY: ends what the calls above began; raises nothing.
         unsafe { pg_sys::ConditionVariableCancelSleep() };

@@ -10,6 +10,7 @@ use cluster::NodeId;
 use cluster::txn::{Attempt, Closing, GateRequest, SnapshotAttempts, is_still_closed};
 use fdw::session::Everywhere;
 use pg::transaction::isolation;
+use pg::wait::WaitEvent;
 use pg::{Report, wait};
 use pgrx::prelude::*;
 
@@ -119,7 +120,7 @@ pub fn at_one_instant(
     let mut last = None;
     while let Some(attempt) = attempts.next_attempt() {
         // The pause lets commits through between two attempts.
-        wait::sleep(attempt.pause);
+        wait::sleep(WaitEvent::Snapshot, attempt.pause);
         match nodes.try_once(attempt, operation) {
             Ok(()) => return Ok(()),
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => {

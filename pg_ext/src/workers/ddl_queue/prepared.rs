@@ -7,6 +7,7 @@ use cluster::ddl_log::Fate;
 use cluster::txn::Gid;
 use pg::Report;
 use pg::transaction::in_transaction;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use raft::{Request, Response};
@@ -76,7 +77,7 @@ fn finish(
         if !is_prepared(gid)? {
             return Ok(());
         }
-        if !worker::wait(DDL_PART_POLL_INTERVAL) {
+        if !worker::wait(WaitEvent::DdlApply, DDL_PART_POLL_INTERVAL) {
             break;
         }
     }
@@ -95,7 +96,7 @@ fn finish(
                         return Ok(());
                     }
                     if begun.elapsed() > DDL_PART_BUSY_TIMEOUT
-                        || !worker::wait(DDL_PART_POLL_INTERVAL)
+                        || !worker::wait(WaitEvent::DdlApply, DDL_PART_POLL_INTERVAL)
                     {
                         return Err(report);
                     }

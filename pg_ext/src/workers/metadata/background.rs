@@ -3,6 +3,7 @@
 use cluster::restored_server;
 use crossbeam_channel::Receiver;
 use pg::OrRaise;
+use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use raft::{Event, Level};
 
@@ -144,7 +145,7 @@ fn wait(wake_up: &WakeUp, timeout_ms: Option<i64>) {
             events as i32,
             wake_up.socket(),
             timeout_ms.unwrap_or(-1),
-            pg_sys::PG_WAIT_EXTENSION,
+            WaitEvent::WorkerIdle.id(),
         );
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
