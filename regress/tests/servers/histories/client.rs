@@ -17,6 +17,8 @@ pub const BALANCE: i64 = 1000;
 const LONGEST: u64 = 4;
 /// Between attempts to connect to a server that is being restarted.
 const RETRY: Duration = Duration::from_millis(50);
+/// The pause between two transactions of a client that is not at full speed.
+const PAUSE: Duration = Duration::from_millis(100);
 
 pub struct Client<'a> {
     run: &'a Run,
@@ -54,6 +56,10 @@ impl<'a> Client<'a> {
             }
             let is_usable = session.run("ROLLBACK").is_ok();
             self.session = (stays && is_usable).then_some(session);
+            let committed = self.run.committed.load(Ordering::Relaxed);
+            if committed >= self.run.full_speed_until.load(Ordering::Relaxed) {
+                std::thread::sleep(PAUSE);
+            }
         }
         Ok(history)
     }

@@ -29,29 +29,32 @@ struct Run {
     start: Instant,
     is_over: AtomicBool,
     committed: AtomicU64,
+    /// Clients pause between transactions once `committed` has reached this number.
+    full_speed_until: AtomicU64,
     next_value: AtomicU64,
 }
 
 impl Run {
     fn set_up(level: Level) -> anyhow::Result<Self> {
         let cluster = TestCluster::with_proxies(NODES)?;
-        for node in 1..=NODES {
-            let session = cluster.superuser(node)?;
-            session.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
-            session.run("SELECT pg_reload_conf()")?;
-        }
         cluster.session(1)?.run(&format!(
             "CREATE TABLE list (id integer PRIMARY KEY, v bigint[]) WITH (distributed_by = 'id', num_parts = 6);
              CREATE TABLE account (id integer PRIMARY KEY, balance bigint) WITH (distributed_by = 'id', num_parts = 6);
              INSERT INTO list SELECT g, '{{}}' FROM generate_series(0, {KEYS} - 1) AS g;
              INSERT INTO account SELECT g, {BALANCE} FROM generate_series(0, {ACCOUNTS} - 1) AS g"
         ))?;
+        for node in 1..=NODES {
+            let session = cluster.superuser(node)?;
+            session.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
+            session.run("SELECT pg_reload_conf()")?;
+        }
         Ok(Self {
             cluster,
             level,
             start: Instant::now(),
             is_over: AtomicBool::new(false),
             committed: AtomicU64::new(0),
+            full_speed_until: AtomicU64::new(u64::MAX),
             next_value: AtomicU64::new(1),
         })
     }
@@ -59,6 +62,8 @@ impl Run {
     /// Waits until some more transactions have committed.
     fn wait_for_progress(&self, count: u64) -> anyhow::Result<()> {
         let goal = self.committed.load(Ordering::Relaxed) + count;
+        // The fault that follows meets clients at full speed, too.
+        self.full_speed_until.fetch_max(goal + count, Ordering::Relaxed);
         eventually("transactions come through", PROGRESS_BOUND, || {
             Ok((self.committed.load(Ordering::Relaxed) >= goal).then_some(()))
         })
@@ -117,7 +122,13 @@ fn under_faults(level: Level, seed: u64, rounds: usize) -> anyhow::Result<()> {
 }
 
 fn with_lost_disks(level: Level, seed: u64, rounds: u16) -> anyhow::Result<()> {
-    holds(level, seed, |run| lose_disks(&run.cluster, rounds, || run.wait_for_progress(100)))
+    holds(level, seed, |run| {
+        if rounds == 1 {
+            // The short run saves CPU time while it waits for timeouts and jobs.
+            run.full_speed_until.store(0, Ordering::Relaxed);
+        }
+        lose_disks(&run.cluster, rounds, || run.wait_for_progress(100))
+    })
 }
 
 fn holds(

@@ -13,6 +13,8 @@ use crate::linearizability::{NODES, Run};
 
 /// Between attempts to connect to a server that is away.
 const RETRY: Duration = Duration::from_millis(50);
+/// The pause between two operations of a client that is not at full speed.
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// Operations on the objects, each with its key.
 #[derive(Default)]
@@ -81,6 +83,10 @@ impl<'a> Client<'a> {
             let stays = !self.prng.one_in(20);
             let is_usable = session.run("ROLLBACK").is_ok();
             self.session = (stays && is_usable).then_some(session);
+            let answered = self.run.answered.load(Ordering::Relaxed);
+            if answered >= self.run.full_speed_until.load(Ordering::Relaxed) {
+                std::thread::sleep(PAUSE);
+            }
         }
         Ok(self.history)
     }

@@ -31,6 +31,8 @@ struct Run {
     start: Instant,
     is_over: AtomicBool,
     answered: AtomicU64,
+    /// Clients pause between operations once `answered` has reached this number.
+    full_speed_until: AtomicU64,
     next_value: AtomicU64,
     /// What a client was told last when something failed.
     last_failure: Mutex<String>,
@@ -39,17 +41,18 @@ struct Run {
 impl Run {
     fn set_up(kind: Kind) -> anyhow::Result<Self> {
         let cluster = TestCluster::with_proxies(NODES)?;
+        kind.create(&cluster)?;
         for node in 1..=NODES {
             let session = cluster.superuser(node)?;
             session.run("ALTER SYSTEM SET lock_timeout = '500ms'")?;
             session.run("SELECT pg_reload_conf()")?;
         }
-        kind.create(&cluster)?;
         Ok(Self {
             cluster,
             start: Instant::now(),
             is_over: AtomicBool::new(false),
             answered: AtomicU64::new(0),
+            full_speed_until: AtomicU64::new(u64::MAX),
             next_value: AtomicU64::new(1),
             last_failure: Mutex::default(),
         })
@@ -66,6 +69,8 @@ impl Run {
     /// Waits until some more operations were answered.
     fn wait_for_progress(&self, count: u64) -> anyhow::Result<()> {
         let goal = self.answered.load(Ordering::Relaxed) + count;
+        // The fault that follows meets clients at full speed, too.
+        self.full_speed_until.fetch_max(goal + count, Ordering::Relaxed);
         let progress = eventually("operations are answered", PROGRESS_BOUND, || {
             Ok((self.answered.load(Ordering::Relaxed) >= goal).then_some(()))
         });
@@ -175,6 +180,10 @@ fn with_lost_disks(rounds: u16) -> anyhow::Result<()> {
     let run = Run::set_up(Kind::Sharded)?;
     keep_replicas(&run.cluster, 1)?;
     holds(&run, Kind::Sharded, 21, |run| {
+        if rounds == 1 {
+            // The short run saves CPU time while it waits for timeouts and jobs.
+            run.full_speed_until.store(0, Ordering::Relaxed);
+        }
         lose_disks(&run.cluster, rounds, || run.wait_for_progress(100))
     })
 }
