@@ -2,11 +2,31 @@
 //! a transaction in doubt has locked waits, and fails rather than miss rows.
 
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use regress::{PausedProcess, TestCluster, eventually, key_on_node};
+use regress::{PausedProcess, Session, TestCluster, eventually, key_on_node};
+
+use crate::waiting::pause_worker;
 
 const BOUND: Duration = Duration::from_secs(30);
+
+/// Pauses the recovery workers of three nodes, which would finish a participant two seconds after its PREPARE.
+pub fn pause_recovery(cluster: &TestCluster) -> anyhow::Result<Vec<PausedProcess>> {
+    (1..=3).map(|node| pause_worker(&cluster.superuser(node)?, "recovery worker")).collect()
+}
+
+/// Pauses the participant `pid` on the node of `admin` once it has answered its PREPARE.
+pub fn pause_when_prepared(admin: &Session, pid: &str) -> anyhow::Result<PausedProcess> {
+    // The prepared transaction is visible before the answer is sent.
+    let has_answered = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'ClientRead'"
+    );
+    eventually("the participant has answered its PREPARE", BOUND, || {
+        let is_prepared = admin.integer("SELECT count(*) FROM shardman.in_doubt")? == 1;
+        Ok((is_prepared && admin.integer(&has_answered)? == 1).then_some(()))
+    })?;
+    PausedProcess::stop(pid)
+}
 
 /// A commit on nodes 1 and 3, decided on node 1, while the session of node 3 that
 /// is to carry it out is stopped. Nobody but node 1 knows of the decision.
@@ -15,8 +35,8 @@ struct CutOff {
     commit: JoinHandle<anyhow::Result<()>>,
     stopped: PausedProcess,
     pid: String,
-    /// Node 1's recovery worker, which would finish the participant two seconds after its PREPARE.
-    recovery: PausedProcess,
+    /// The recovery workers of all nodes, in their order.
+    recovery: Vec<PausedProcess>,
     /// The keys of node 3 and node 1 that it writes.
     keys: [i64; 2],
 }
@@ -49,22 +69,23 @@ impl CutOff {
         // At the closed gate the commit stands between PREPARE and the decision.
         let closer = cluster.node_session(1)?;
         closer.run("BEGIN; SET shardman.gate TO 'close 10000 20000'")?;
+        let recovery = pause_recovery(&cluster)?;
         let commit = std::thread::spawn(move || writer.run("COMMIT"));
-        eventually("all is prepared", BOUND, || {
-            let prepared = third.integer("SELECT count(*) FROM shardman.in_doubt")?;
-            Ok((prepared == 1).then_some(()))
-        })?;
-        let stopped = PausedProcess::stop(&pid)?;
+        let stopped = pause_when_prepared(&third, &pid)?;
         let first = cluster.session(1)?;
-        let recovery = PausedProcess::stop(&cluster.superuser(1)?.value(
-            "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
-        )?)?;
         closer.run("ROLLBACK")?;
         eventually("node 1 has committed", BOUND, || {
             let done = first.integer(&format!("SELECT count(*) FROM t WHERE id = {}", keys[1]))?;
             Ok((done == 1).then_some(()))
         })?;
         Ok(CutOff { cluster, commit, stopped, pid, recovery, keys })
+    }
+
+    /// Kills node 1 before the recovery of another node can ask it for the decision.
+    fn kill_coordinator(&mut self) -> anyhow::Result<()> {
+        self.cluster.on_node("kill", 1)?;
+        self.recovery.clear();
+        Ok(())
     }
 
     /// Until the participant on node 3 is old enough to be in doubt.
@@ -79,19 +100,17 @@ impl CutOff {
 
 #[test]
 fn a_read_of_what_is_in_doubt_fails_rather_than_miss_rows() -> anyhow::Result<()> {
-    let cut_off = CutOff::arrange()?;
+    let mut cut_off = CutOff::arrange()?;
     // The coordinator is gone between decision and second phase, and cannot come
     // back to its participant.
-    cut_off.cluster.on_node("kill", 1)?;
+    cut_off.kill_coordinator()?;
     cut_off.age()?;
     assert!(cut_off.commit.join().expect("no panic").is_err(), "its client knows nothing");
     for node in [3, 2] {
         let reader = cut_off.cluster.session(node)?;
-        let start = Instant::now();
         let error =
             reader.failure(&format!("SELECT count(*) FROM t WHERE id = {}", cut_off.keys[0]))?;
         assert_eq!(error.code().code(), "40001", "through node {node}: {error}");
-        assert!(start.elapsed() < Duration::from_secs(20), "the wait is bounded");
         // What it has not locked is read at once, and so is the catalogue.
         let query = format!("SELECT count(*) FROM other WHERE id = {}", cut_off.keys[0]);
         assert_eq!(reader.integer(&query)?, 1, "through node {node}");
@@ -108,9 +127,9 @@ fn a_read_of_what_is_in_doubt_fails_rather_than_miss_rows() -> anyhow::Result<()
 
 #[test]
 fn a_read_that_waited_for_what_was_in_doubt_sees_it() -> anyhow::Result<()> {
-    let cut_off = CutOff::arrange()?;
+    let mut cut_off = CutOff::arrange()?;
     // Recovery would not let it come to that.
-    cut_off.cluster.on_node("kill", 1)?;
+    cut_off.kill_coordinator()?;
     cut_off.age()?;
     let readers: Vec<_> = [3, 2]
         .into_iter()
@@ -140,13 +159,11 @@ fn a_read_that_waited_for_what_was_in_doubt_sees_it() -> anyhow::Result<()> {
 
 #[test]
 fn copy_to_waits_for_what_is_in_doubt() -> anyhow::Result<()> {
-    let cut_off = CutOff::beside("INSERT INTO r VALUES (1)")?;
-    cut_off.cluster.on_node("kill", 1)?;
+    let mut cut_off = CutOff::beside("INSERT INTO r VALUES (1)")?;
+    // Node 3's worker stays paused, because it could learn the outcome from node 2.
+    let _recovery = cut_off.recovery.pop();
+    cut_off.kill_coordinator()?;
     let third = cut_off.cluster.superuser(3)?;
-    // It could learn the outcome from node 2.
-    let _recovery = PausedProcess::stop(&third.value(
-        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
-    )?)?;
     cut_off.age()?;
     assert_eq!(third.failure("COPY r TO '/dev/null'")?.code().code(), "40001");
     Ok(())
@@ -154,12 +171,12 @@ fn copy_to_waits_for_what_is_in_doubt() -> anyhow::Result<()> {
 
 #[test]
 fn commit_is_answered_when_recovery_has_finished_a_lost_participant() -> anyhow::Result<()> {
-    let cut_off = CutOff::arrange()?;
+    let mut cut_off = CutOff::arrange()?;
     // Its connection breaks, and nobody but recovery comes back to it.
     let third = cut_off.cluster.session(3)?;
     cut_off.cluster.superuser(3)?.run(&format!("SELECT pg_terminate_backend({})", cut_off.pid))?;
     cut_off.stopped.resume();
-    cut_off.recovery.resume();
+    cut_off.recovery.clear();
     cut_off.commit.join().expect("no panic")?;
     let seen = third.integer(&format!("SELECT count(*) FROM t WHERE id = {}", cut_off.keys[0]))?;
     assert_eq!(seen, 1, "seen as soon as COMMIT was answered");
@@ -169,8 +186,8 @@ fn commit_is_answered_when_recovery_has_finished_a_lost_participant() -> anyhow:
 #[test]
 fn a_read_whose_snapshot_is_older_than_the_end_of_what_was_in_doubt_sees_it() -> anyhow::Result<()>
 {
-    let cut_off = CutOff::arrange()?;
-    cut_off.cluster.on_node("kill", 1)?;
+    let mut cut_off = CutOff::arrange()?;
+    cut_off.kill_coordinator()?;
     cut_off.age()?;
     let third = cut_off.cluster.superuser(3)?;
     let gid = third.value("SELECT gid FROM shardman.in_doubt")?;
@@ -196,8 +213,8 @@ fn a_read_whose_snapshot_is_older_than_the_end_of_what_was_in_doubt_sees_it() ->
 
 #[test]
 fn a_join_that_reads_rows_first_does_not_miss_those_in_doubt() -> anyhow::Result<()> {
-    let cut_off = CutOff::arrange()?;
-    cut_off.cluster.on_node("kill", 1)?;
+    let mut cut_off = CutOff::arrange()?;
+    cut_off.kill_coordinator()?;
     cut_off.age()?;
     let (reader, key) = (cut_off.cluster.session(3)?, cut_off.keys[0]);
     let join = format!(

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node};
 
+use crate::in_doubt::{pause_recovery, pause_when_prepared};
+
 const BOUND: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,7 +231,11 @@ fn dirty_write(trial: &Trial<'_>) -> anyhow::Result<Outcome> {
         other.write(y, 2)?;
         other.commit()
     });
-    std::thread::sleep(Duration::from_millis(100));
+    let watcher = trial.cluster.session(1)?;
+    eventually("the second writer waits or has ended", BOUND, || {
+        let waiting = watcher.integer("SELECT count(*) FROM pg_locks WHERE NOT granted")?;
+        Ok((waiting > 0 || second.is_finished()).then_some(()))
+    })?;
     let first = one.write(y, 1).and_then(|()| one.commit());
     let second = second.join().expect("no panic");
     let (x, y) = trial.now()?;
@@ -292,29 +298,16 @@ impl HalfDone {
         let participant = trial.cluster.superuser(2)?;
         let pids = participant.rows(
             "SELECT pid FROM pg_stat_activity
-             WHERE usename = 'shardman_node' AND state = 'idle in transaction'",
+             WHERE usename = 'shardman_node' AND state = 'idle in transaction' AND backend_xid IS NOT NULL",
         )?;
         let pid = pids.into_iter().flatten().flatten().next();
         // At the closed gate the commit stands between PREPARE and the decision.
         let closer = trial.cluster.node_session(1)?;
         closer.run("BEGIN; SET shardman.gate TO 'close 5000 20000'")?;
+        let mut stopped = if pid.is_some() { pause_recovery(trial.cluster)? } else { Vec::new() };
         let commit = std::thread::spawn(move || writer.commit());
-        if pid.is_some() {
-            eventually("it is prepared", BOUND, || {
-                let prepared = participant.integer("SELECT count(*) FROM shardman.in_doubt")?;
-                Ok((prepared == 1).then_some(()))
-            })?;
-        }
-        let mut stopped = Vec::new();
         if let Some(pid) = &pid {
-            stopped.push(PausedProcess::stop(pid)?);
-            // Who would carry it out in its place.
-            for node in 1..=3 {
-                let recovery = trial.cluster.superuser(node)?.value(
-                    "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman recovery worker'",
-                )?;
-                stopped.push(PausedProcess::stop(&recovery)?);
-            }
+            stopped.insert(0, pause_when_prepared(&participant, pid)?);
         }
         closer.run("ROLLBACK")?;
         let here = Transaction(trial.cluster.session(1)?);

@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::Context;
 use regress::{Moment, Session, TestCluster, db_error, eventually};
 
+use crate::in_doubt::pause_recovery;
+
 const BOUND: Duration = Duration::from_secs(20);
 
 /// One row a node; the coordinator is node 1.
@@ -58,13 +60,17 @@ impl Stage {
     }
 
     fn wait_until_finished(&self, nodes: &[u16]) -> anyhow::Result<()> {
-        eventually("nothing is prepared", BOUND, || {
-            let mut left = 0;
-            for node in nodes {
-                let count = "SELECT count(*) FROM pg_prepared_xacts";
-                left += self.cluster.session(*node)?.integer(count)?;
-            }
-            Ok((left == 0).then_some(()))
+        self.wait_for_prepared(nodes, 0)
+    }
+
+    /// Waits until these nodes have `count` prepared transactions in all.
+    fn wait_for_prepared(&self, nodes: &[u16], count: i64) -> anyhow::Result<()> {
+        let sessions = nodes.iter().map(|node| self.cluster.session(*node));
+        let sessions = sessions.collect::<Result<Vec<_>, _>>()?;
+        eventually(&format!("{count} transactions are prepared"), BOUND, || {
+            let found =
+                sessions.iter().map(|it| it.integer("SELECT count(*) FROM pg_prepared_xacts"));
+            Ok((found.sum::<anyhow::Result<i64>>()? == count).then_some(()))
         })
     }
 }
@@ -92,6 +98,7 @@ fn a_participant_follows_one_that_has_not_prepared() -> anyhow::Result<()> {
     let stop = stage.cluster.proxy(3).stop_at("PREPARE TRANSACTION", Moment::Request);
     let ((), told) = stage.with_client(|| {
         stop.wait(BOUND)?;
+        stage.wait_for_prepared(&[2], 1)?;
         stage.cluster.on_node("kill", 1)?;
         stop.cut();
         Ok(())
@@ -108,6 +115,7 @@ fn a_coordinator_that_only_seemed_lost_hears_that_it_was_given_up() -> anyhow::R
     let stop = stage.cluster.proxy(3).stop_at("PREPARE TRANSACTION", Moment::Request);
     let ((), told) = stage.with_client(|| {
         stop.wait(BOUND)?;
+        stage.wait_for_prepared(&[2], 1)?;
         // Node 2 has prepared, cannot ask node 1, and asks node 3.
         stage.cluster.proxy(1).refuse(true);
         stage.wait_until_finished(&[2])?;
@@ -123,15 +131,17 @@ fn a_coordinator_that_only_seemed_lost_hears_that_it_was_given_up() -> anyhow::R
     stage.wait_until_finished(&[1, 2, 3])?;
     assert_eq!((stage.rows_on(1)?, stage.rows_on(2)?, stage.rows_on(3)?), (0, 0, 0));
     // What was promised is forgotten in the end.
+    let three = stage.cluster.session(3)?;
     eventually("no promise is kept", BOUND, || {
         let count = "SELECT count(*) FROM shardman.commit_decision";
-        Ok((stage.cluster.session(3)?.integer(count)? == 0).then_some(()))
+        Ok((three.integer(count)? == 0).then_some(()))
     })
 }
 
 #[test]
 fn what_nobody_knows_is_shown_and_left_to_the_operator() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
+    let recovery = pause_recovery(&stage.cluster)?;
     let stops = [2, 3]
         .map(|node| stage.cluster.proxy(node).stop_at("COMMIT PREPARED 'sc_", Moment::Request));
     let ((), told) = stage.with_client(|| {
@@ -140,6 +150,7 @@ fn what_nobody_knows_is_shown_and_left_to_the_operator() -> anyhow::Result<()> {
         stops.iter().for_each(|stop| stop.cut());
         Ok(())
     })?;
+    drop(recovery);
     assert!(told.is_err(), "a killed server told something");
     let two = stage.cluster.superuser(2)?;
     let in_doubt = |session: &Session| -> anyhow::Result<Vec<Option<String>>> {
@@ -184,6 +195,7 @@ fn what_nobody_knows_is_shown_and_left_to_the_operator() -> anyhow::Result<()> {
 #[test]
 fn an_operator_cannot_decide_against_a_node_that_knows() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
+    let recovery = pause_recovery(&stage.cluster)?;
     let stop = stage.cluster.proxy(3).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
     let ((), told) = stage.with_client(|| {
         stop.wait(BOUND)?;
@@ -195,6 +207,7 @@ fn an_operator_cannot_decide_against_a_node_that_knows() -> anyhow::Result<()> {
         stop.release();
         Ok(())
     })?;
+    drop(recovery);
     told?;
     stage.wait_until_finished(&[1, 2, 3])?;
     assert_eq!(stage.cluster.session(3)?.integer("SELECT count(*) FROM t")?, 3);

@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use regress::{PausedProcess, Session, TestCluster, db_error, eventually, key_on_node};
+use regress::{Session, TestCluster, db_error, eventually, key_on_node};
 
+use crate::in_doubt::pause_when_prepared;
 use crate::privileges::{administer, allow_programs};
 use crate::twins::{ODD_COLUMN, ODD_TABLE, Twins, are_refused};
 
@@ -270,11 +271,7 @@ fn rows_count_that_are_prepared_only(cluster: &TestCluster) -> anyhow::Result<()
     closer.run("BEGIN; SET shardman.gate TO 'close 10000 20000'")?;
     thread::scope(|scope| {
         let commit = scope.spawn(|| writer.run("COMMIT"));
-        eventually("all is prepared", BOUND, || {
-            let prepared = third.integer("SELECT count(*) FROM shardman.in_doubt")?;
-            Ok((prepared == 1).then_some(()))
-        })?;
-        let stopped = PausedProcess::stop(&pid)?;
+        let stopped = pause_when_prepared(&third, &pid)?;
         closer.run("ROLLBACK")?;
         let (first, second) = (cluster.session(1)?, cluster.session(2)?);
         eventually("node 1 has committed", BOUND, || {
