@@ -1,6 +1,6 @@
 //! Advisory locks of all nodes while nodes are lost and come back.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regress::{Moment, Session, Shape, TestCluster, eventually, key_on_node};
 
@@ -11,12 +11,13 @@ fn is_free(session: &Session) -> anyhow::Result<bool> {
     Ok(session.value("SELECT shardman.try_advisory_xact_lock(7)")? == "t")
 }
 
-/// Waits until a new lock can be had; meanwhile requests fail soon, and lock 7 is not given away.
+/// Waits until a new lock can be had; meanwhile requests fail, and lock 7 is not given away.
 fn new_locks_go_on(session: &Session) -> anyhow::Result<()> {
     eventually("locks can be had again", BOUND, || {
-        let begin = Instant::now();
         let taken = session.run("SELECT shardman.advisory_lock(8); SELECT pg_advisory_unlock(8)");
-        assert!(begin.elapsed() < Duration::from_secs(10));
+        if let Err(error) = &taken {
+            assert!(regress::db_error(error).is_some(), "the request has no answer: {error:#}");
+        }
         assert!(!is_free(session).unwrap_or_default());
         Ok(taken.is_ok().then_some(()))
     })

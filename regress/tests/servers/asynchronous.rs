@@ -1,6 +1,6 @@
 //! Scans of several nodes run at the same time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use regress::{Session, TestCluster, eventually};
@@ -261,31 +261,31 @@ fn a_slow_reader_of_ten_million_rows_does_not_collect_them() -> anyhow::Result<(
 
 #[test]
 fn connections_to_all_nodes_are_made_at_the_same_time() -> anyhow::Result<()> {
+    const LOGIN_SECONDS: i64 = 2;
     let cluster = TestCluster::up(4)?;
     cluster.session(1)?.run(
         "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 8);
          INSERT INTO t SELECT generate_series(1, 100)",
     )?;
-    for node in 2..=4 {
-        let session = cluster.superuser(node)?;
-        session.run("ALTER SYSTEM SET pre_auth_delay = 2")?;
-        session.run("SELECT pg_reload_conf()")?;
-    }
-    // The postmaster has taken the setting in once a log-in is slow.
-    for node in 2..=4 {
-        eventually("log-ins take two seconds", BOUND, || {
-            let start = Instant::now();
-            cluster.session(node)?;
-            Ok((start.elapsed() > Duration::from_millis(1900)).then_some(()))
+    let admins = [cluster.superuser(2)?, cluster.superuser(3)?, cluster.superuser(4)?];
+    for admin in &admins {
+        admin.run(&format!("ALTER SYSTEM SET pre_auth_delay = {LOGIN_SECONDS}"))?;
+        admin.run("SELECT pg_reload_conf()")?;
+        eventually("logins are slow", BOUND, || {
+            Ok((admin.value("SHOW pre_auth_delay")? != "0").then_some(()))
         })?;
     }
     let session = cluster.session(1)?;
-    let start = Instant::now();
+    session.run("BEGIN")?;
     assert_eq!(session.integer("SELECT count(*) FROM t")?, 100);
-    let took = start.elapsed();
-    println!("three log-ins of two seconds at the same time: {took:?}");
-    assert!(took > Duration::from_millis(1900), "{took:?}: the test shows nothing");
-    assert!(took < Duration::from_millis(5500), "{took:?}");
+    let start =
+        "SELECT (extract(epoch FROM max(backend_start)) * 1000)::bigint FROM pg_stat_activity
+                 WHERE usename = 'shardman_node' AND state = 'idle in transaction'";
+    let mut starts = admins.iter().map(|it| it.integer(start)).collect::<Result<Vec<_>, _>>()?;
+    starts.sort_unstable();
+    let overlap = starts.windows(2).any(|pair| pair[1] < pair[0] + LOGIN_SECONDS * 1000);
+    assert!(overlap, "each login began after the end of the previous one: {starts:?}");
+    session.run("COMMIT")?;
     // A node that cannot be reached is reported as ever.
     cluster.on_node("kill", 4)?;
     let session = cluster.session(1)?;

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
+use crate::privileges::superusers;
+
 /// The same rows in sharded tables and in tables of node 1: with NULLs, with values that come once, often, and on
 /// one side only.
 const TABLES: &str = "
@@ -136,14 +138,10 @@ fn each_row_goes_to_one_node_at_most() -> anyhow::Result<()> {
 }
 
 /// What nodes keep for others, in all.
-fn kept(cluster: &TestCluster) -> anyhow::Result<i64> {
-    let mut found = 0;
-    for node in 1..=3 {
-        found += cluster.superuser(node)?.integer(
-            "SELECT count(*) FROM pg_ls_dir('base/pgsql_tmp', true, false) f WHERE f LIKE '%.fileset'",
-        )?;
-    }
-    Ok(found)
+fn kept(admins: &[Session]) -> anyhow::Result<i64> {
+    let count =
+        "SELECT count(*) FROM pg_ls_dir('base/pgsql_tmp', true, false) f WHERE f LIKE '%.fileset'";
+    admins.iter().map(|admin| admin.integer(count)).sum()
 }
 
 #[test]
@@ -154,12 +152,13 @@ fn an_exchange_belongs_to_its_statement() -> anyhow::Result<()> {
     session.run(TABLES)?;
     session.run("SET shardman.exchange = force; SET search_path = sharded")?;
     let before = session.integer(JOIN)?;
+    let admins = superusers(&cluster)?;
 
     // It sees what its transaction has written on all nodes, and nothing else.
     session.run("BEGIN")?;
     session.run("INSERT INTO bill SELECT i, -1 FROM generate_series(10001, 10030) i; INSERT INTO visit SELECT i, -1 FROM generate_series(10001, 10010) i")?;
     assert_eq!(session.integer(JOIN)?, before + 300);
-    assert_eq!(kept(&cluster)?, 0);
+    assert_eq!(kept(&admins)?, 0);
     session.run("SAVEPOINT s")?;
     session.run("DELETE FROM visit WHERE who = -1")?;
     assert_eq!(session.integer(JOIN)?, before);
@@ -169,7 +168,7 @@ fn an_exchange_belongs_to_its_statement() -> anyhow::Result<()> {
             session.failure("SELECT sum(1 / (b.id - 9)) FROM bill b JOIN visit ON buyer = who")?;
         assert_eq!(error.message(), "division by zero");
         session.run("ROLLBACK TO s")?;
-        assert_eq!(kept(&cluster)?, 0);
+        assert_eq!(kept(&admins)?, 0);
     }
     assert_eq!(session.integer(JOIN)?, before + 300);
 
@@ -182,7 +181,7 @@ fn an_exchange_belongs_to_its_statement() -> anyhow::Result<()> {
     session.run("ROLLBACK TO s")?;
     assert_eq!(session.rows("FETCH ALL FROM c")?.len() as i64, before + 300 - 10);
     session.run("CLOSE c")?;
-    assert_eq!(kept(&cluster)?, 0);
+    assert_eq!(kept(&admins)?, 0);
     session.run("ROLLBACK")?;
     assert_eq!(session.integer(JOIN)?, before);
 
@@ -201,12 +200,12 @@ fn an_exchange_belongs_to_its_statement() -> anyhow::Result<()> {
     assert_eq!(session.integer("SELECT sum(joined(i)) FROM generate_series(0, 2) i")?, before);
 
     // A statement that runs out of time leaves nothing.
-    session.run("SET statement_timeout = '300ms'")?;
     let slow = "SELECT count(*) FROM bill b JOIN visit ON buyer = who JOIN visit w ON w.who <> b.part JOIN visit x ON x.who <> b.part";
     session.run("BEGIN")?;
-    assert_eq!(session.failure(slow)?.code().code(), "57014");
-    session.run("ROLLBACK; RESET statement_timeout")?;
-    assert_eq!(kept(&cluster)?, 0);
+    let error = session.failure(&format!("SET LOCAL statement_timeout = '300ms'; {slow}"))?;
+    assert_eq!(error.code().code(), "57014");
+    session.run("ROLLBACK")?;
+    assert_eq!(kept(&admins)?, 0);
     assert_eq!(session.integer(JOIN)?, before);
     Ok(())
 }
@@ -225,7 +224,7 @@ fn rows_of_lost_nodes_are_missed() -> anyhow::Result<()> {
     eventually("the join gives all rows again", Duration::from_secs(60), || {
         Ok(session.integer(sql).ok().filter(|rows| *rows == before))
     })?;
-    assert_eq!(kept(&cluster)?, 0);
+    assert_eq!(kept(&superusers(&cluster)?)?, 0);
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! Every fault turns a row of `shardman.health()` false, and nothing else does.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
@@ -182,19 +182,24 @@ fn a_node_that_is_slow_to_answer_changes_no_result() -> anyhow::Result<()> {
 
 #[test]
 fn the_wait_for_a_slow_node_can_be_cancelled() -> anyhow::Result<()> {
-    /// How long health() waits for a node.
-    const PATIENCE: Duration = Duration::from_secs(8);
     let cluster = TestCluster::up(2)?;
     let (asking, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
     is_well(&asking)?;
+    let (patient, watcher) = (cluster.superuser(1)?, cluster.superuser(2)?);
     two.run("BEGIN; LOCK shardman.ddl_failure")?;
-    asking.run("SET statement_timeout = '1s'")?;
-    let start = Instant::now();
-    let error = asking.failure("SELECT * FROM shardman.health()")?;
+    // The earlier call would give up on the node first, if the cancel did not end the later one's wait.
+    let earlier = std::thread::spawn(move || patient.run("SELECT * FROM shardman.health()"));
+    let waiting = "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid)
+                   WHERE relation = 'shardman.ddl_failure'::regclass AND NOT granted AND backend_type = 'client backend'";
+    eventually("the earlier call waits", BOUND, || {
+        Ok((watcher.integer(waiting)? > 0).then_some(()))
+    })?;
+    let error =
+        asking.failure("SET LOCAL statement_timeout = '1s'; SELECT * FROM shardman.health()")?;
     assert_eq!(error.code().code(), "57014", "{error}");
-    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+    assert!(!earlier.is_finished(), "the cancel has not ended the wait");
     two.run("COMMIT")?;
-    asking.run("RESET statement_timeout")?;
+    earlier.join().expect("the thread does not panic")?;
     is_well(&asking)
 }
 

@@ -35,9 +35,9 @@ fn idle_sessions_are_closed_and_opened_again() -> anyhow::Result<()> {
     let pid = process(&here, &there)?;
 
     // Within a transaction, no time is too long.
-    here.run("SET shardman.idle_connection_timeout = '300ms'")?;
     here.run("BEGIN")?;
     assert_eq!(here.value("SELECT count(*) FROM idl")?, "100");
+    here.run("SET shardman.idle_connection_timeout = '300ms'")?;
     here.run("SELECT pg_sleep(0.8)")?;
     assert!(is_there(&pid, &there)?);
     assert_eq!(here.value("SELECT count(*) FROM idl")?, "100");

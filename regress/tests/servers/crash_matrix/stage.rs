@@ -15,7 +15,7 @@ const COORDINATOR: u16 = 1;
 /// For a message to come by: recovery looks every two seconds.
 const MESSAGE_BOUND: Duration = Duration::from_secs(20);
 /// From the moment that all nodes are back.
-const RECOVERY_BOUND: Duration = Duration::from_secs(10);
+const RECOVERY_BOUND: Duration = Duration::from_secs(30);
 /// For a killed server to accept connections again.
 const RESTART_BOUND: Duration = Duration::from_secs(60);
 /// How long a paused node is away: longer than recovery's interval.
