@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 use crate::catalog::registry;
 use crate::ddl::propagation::broadcast::{fill, not_in_a_function, rows_on};
 use crate::node::identity::my_identity;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 
 #[allow(unsafe_code)]
 #[allow(missing_docs)]
@@ -56,7 +56,7 @@ fn columns_on(node: NodeId, statement: &str) -> Result<Vec<(String, String)>, Re
         return columns_here(statement);
     }
     let sql = "SELECT name, type FROM shardman.query_columns($1, $2)";
-    Query::new(sql, &[&node, &statement]).ask(node)?.all()
+    RemoteQuery::new(sql, &[&node, &statement]).ask(node)?.all()
 }
 
 /// The column names and types of the last command in `statement` that returns rows.

@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 use crate::catalog::registry;
 use crate::node::identity::my_identity;
 use crate::rpc::peers::allowing_ddl;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::{lock_ddl, need_every_member};
 use crate::txn::snapshot::take::{Operation, at_one_instant};
 
@@ -40,7 +40,7 @@ pub fn create(name: &str) -> Result<(), Report> {
     need_every_member()?;
     let members = registry.members().iter().filter(|member| !member.is_witness);
     let others: Vec<NodeId> = members.map(|member| member.id).filter(|id| *id != me).collect();
-    let there = Query::call("write_restore_point", &[&name]).text();
+    let there = RemoteQuery::call("write_restore_point", &[&name]).text();
     let spoilt = |report: Report| report.code(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE);
     let operation = Operation {
         there: &|all| {

@@ -15,7 +15,7 @@ use pgrx::pg_sys::SysCacheIdentifier::{
 use pgrx::prelude::*;
 
 use super::peers;
-use super::query::Query;
+use super::query::RemoteQuery;
 use crate::catalog::queries;
 use crate::timeouts::REMOTE_DIGEST_LIFETIME;
 
@@ -122,7 +122,7 @@ fn common_remote_digest(named: Named) -> Result<Option<String>, Report> {
     let mut digests = Vec::new();
     for node in peers::others()? {
         digests.push(
-            Query::call("definition_digest", &[&named.0, &named.1])
+            RemoteQuery::call("definition_digest", &[&named.0, &named.1])
                 .ask(node)?
                 .one::<Option<String>>()?,
         );

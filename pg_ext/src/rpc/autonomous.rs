@@ -11,7 +11,7 @@ use pg::{Report, session};
 use pgrx::prelude::*;
 
 use super::node_session::{APPLY, EFFECTIVE_USER};
-use super::query::{Argument, Query, Reply};
+use super::query::{Argument, RemoteQuery, Reply};
 use crate::catalog::{Member, registry};
 use crate::node::address::Address;
 use crate::node::credential::credentials;
@@ -92,7 +92,7 @@ impl AutonomousConnection {
     /// Fails unless the other end is the server of a removed node, of which only the id is known.
     pub fn check_former_member(&mut self, node: NodeId) -> Result<(), Report> {
         let sql = "SELECT shardman.check_member($1, $2, (pg_catalog.pg_control_system()).system_identifier)";
-        self.ask(Query::new(sql, &[&my_identity()?.cluster_id.to_string(), &node])).map(drop)
+        self.ask(RemoteQuery::new(sql, &[&my_identity()?.cluster_id.to_string(), &node])).map(drop)
     }
 
     /// Whether the other end is this very server. A copy of it has the same system identifier, but
@@ -157,13 +157,13 @@ impl AutonomousConnection {
     }
 
     /// Runs a query on the other end.
-    pub fn ask<'a>(&mut self, query: impl Into<Query<'a>>) -> Result<Reply, Report> {
+    pub fn ask<'a>(&mut self, query: impl Into<RemoteQuery<'a>>) -> Result<Reply, Report> {
         Ok(Reply(self.connection.query(&query.into().text())?))
     }
 
     /// Calls a function of schema `shardman` on the other end.
     pub fn call(&mut self, function: &str, arguments: &[&dyn Argument]) -> Result<Reply, Report> {
-        self.ask(Query::call(function, arguments))
+        self.ask(RemoteQuery::call(function, arguments))
     }
 
     /// Sends a query without waiting for its answer.
@@ -185,7 +185,7 @@ impl AutonomousConnection {
     /// own. Only in a session of the node role.
     pub fn apply(&mut self, user: &str, command: &NodeCommand) -> Result<(), Report> {
         let sql = format!("BEGIN; SET {EFFECTIVE_USER} TO $1; SET {APPLY} TO $2; COMMIT");
-        self.ask(Query::new(&sql, &[&user, &to_json(command)?])).map(drop)
+        self.ask(RemoteQuery::new(&sql, &[&user, &to_json(command)?])).map(drop)
     }
 }
 

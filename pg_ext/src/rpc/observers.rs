@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::autonomous::AutonomousConnection;
 use super::autonomous_pool::AutonomousPool;
-use super::query::{Query, Reply};
+use super::query::{RemoteQuery, Reply};
 use crate::catalog::{Member, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::timeouts::{STATUS_CONNECT_TIMEOUT, STATUS_QUERY_TIMEOUT, STATUS_RETRY_INTERVAL};
@@ -72,7 +72,7 @@ impl Observers {
     pub fn ask_connected(
         &mut self,
         node: NodeId,
-        query: &Query<'_>,
+        query: &RemoteQuery<'_>,
     ) -> Result<Option<Reply>, Report> {
         let Some(session) = self.sessions.find(node) else { return Ok(None) };
         let sql = query.text();

@@ -10,7 +10,7 @@ use pg::json::to_json;
 use pgrx::PgSqlErrorCode;
 
 use super::node_session::APPLY;
-use super::query::Query;
+use super::query::RemoteQuery;
 use crate::catalog::{Member, Registry, registry};
 use crate::node::identity;
 
@@ -41,7 +41,7 @@ pub fn send_several_while(
 
 /// A command as it is sent.
 pub fn statement(command: &NodeCommand) -> Result<String, Report> {
-    Ok(Query::new(&format!("SET {APPLY} TO $1"), &[&to_json(command)?]).text())
+    Ok(RemoteQuery::new(&format!("SET {APPLY} TO $1"), &[&to_json(command)?]).text())
 }
 
 /// The refusal of a node that holds partitions and is no member any more.

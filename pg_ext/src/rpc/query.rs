@@ -2,7 +2,7 @@
 //!
 //! | | to one node | to several |
 //! |---|---|---|
-//! | inside the transaction | [`Query::ask`] | [`Query::send_to`] |
+//! | inside the transaction | [`RemoteQuery::ask`] | [`RemoteQuery::send_to`] |
 //! | outside of it | `AutonomousConnection::ask` | `Observers::ask` |
 //!
 //! Inside the transaction the arguments are parameters of a prepared statement. Outside of it they are literals.
@@ -40,27 +40,27 @@ macro_rules! unquoted {
 unquoted!(bool, i32, i64, u64, NodeId);
 
 /// A statement and its arguments.
-pub struct Query<'a> {
+pub struct RemoteQuery<'a> {
     sql: String,
     arguments: &'a [&'a dyn Argument],
 }
 
-impl From<&str> for Query<'_> {
+impl From<&str> for RemoteQuery<'_> {
     fn from(sql: &str) -> Self {
-        Query::new(sql, &[])
+        RemoteQuery::new(sql, &[])
     }
 }
 
-impl<'a> Query<'a> {
+impl<'a> RemoteQuery<'a> {
     /// A statement with `$1`, `$2`, … for the arguments. These must not occur in its literals or quoted names.
     pub fn new(sql: &str, arguments: &'a [&'a dyn Argument]) -> Self {
-        Query { sql: sql.to_owned(), arguments }
+        RemoteQuery { sql: sql.to_owned(), arguments }
     }
 
     /// A call of a function in schema `shardman`.
     pub fn call(function: &str, arguments: &'a [&'a dyn Argument]) -> Self {
         let places: Vec<_> = (1..=arguments.len()).map(|number| format!("${number}")).collect();
-        Query { sql: format!("SELECT shardman.{function}({})", places.join(", ")), arguments }
+        RemoteQuery { sql: format!("SELECT shardman.{function}({})", places.join(", ")), arguments }
     }
 
     /// The statement with its arguments as literals.

@@ -15,7 +15,7 @@ use crate::node::identity::my_identity;
 use crate::node::log_client::{self, propose, unexpected_answer};
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{
     STANDBY_COMMAND_TIMEOUT, SWITCHOVER_FENCE_DURATION, SWITCHOVER_LOG_WAIT_TIMEOUT,
     SWITCHOVER_PROMOTION_TIMEOUT, SWITCHOVER_WAL_TIMEOUT,
@@ -131,7 +131,7 @@ fn wait_until_received(standby: &Standby, written: i64) -> Result<(), Report> {
     let begun = Instant::now();
     let has_all = "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
                 ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) $1::pg_catalog.numeric)";
-    while session.ask(Query::new(has_all, &[&written]))?.optional()? != Some(true) {
+    while session.ask(RemoteQuery::new(has_all, &[&written]))?.optional()? != Some(true) {
         if begun.elapsed() > SWITCHOVER_WAL_TIMEOUT {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,

@@ -12,7 +12,7 @@ use crate::jobs::is_transient;
 use crate::operations::moves::apply_promotion;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
-use crate::rpc::query::{Query, Reply};
+use crate::rpc::query::{RemoteQuery, Reply};
 use crate::schema_change::send;
 use crate::timeouts::REPLICA_SURVEY_TIMEOUT;
 
@@ -29,7 +29,7 @@ pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>,
          FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) $1";
     let session = AutonomousConnection::to_member(&member, REPLICA_SURVEY_TIMEOUT);
     match session
-        .and_then(|session| session.if_recognised(&member)?.ask(Query::new(sql, &[&source])))
+        .and_then(|session| session.if_recognised(&member)?.ask(RemoteQuery::new(sql, &[&source])))
     {
         Ok(answer) => read_replicas(&answer, node).map(Some),
         Err(report) if is_transient(&report) => Ok(None),

@@ -25,7 +25,7 @@ use crate::node::member_list;
 use crate::node::role::random_hex;
 use crate::operations::moves::forget_pins_to;
 use crate::rpc::autonomous::AutonomousConnection;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::lock_ddl;
 use crate::tables::replicated;
 use crate::timeouts::{NODE_REMOVAL_POLL_INTERVAL, NODE_REMOVAL_QUERY_TIMEOUT};
@@ -106,7 +106,8 @@ impl RemoveNode {
             if !metadata.is_given_up(other.id) {
                 let mut session =
                     AutonomousConnection::to_member(other, NODE_REMOVAL_QUERY_TIMEOUT)?;
-                is_committed |= session.ask(Query::new(is_done, &[&token.0]))?.one::<bool>()?;
+                is_committed |=
+                    session.ask(RemoteQuery::new(is_done, &[&token.0]))?.one::<bool>()?;
             }
         }
         propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))
@@ -159,7 +160,8 @@ impl RemoveNode {
         let (mut answering, mut silent) = (0, None);
         for other in registry.members().iter().filter(|it| it.id != node) {
             let session = AutonomousConnection::to_member(other, NODE_REMOVAL_QUERY_TIMEOUT);
-            match session.and_then(|mut session| session.ask(Query::new(in_doubt, &[&node]))) {
+            match session.and_then(|mut session| session.ask(RemoteQuery::new(in_doubt, &[&node])))
+            {
                 Ok(gids) if has_outcomes && !gids.is_empty() => {
                     return Ok(Some(format!(
                         "waits for transactions of node {node} that are in doubt on node {}",
@@ -250,7 +252,7 @@ impl RemoveNode {
         for (name, session) in others {
             let sql = "SELECT 1 FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
             member_list::wait_for_catalogs(
-                || Ok(session.ask(Query::new(sql, &[&self.node]))?.is_empty()),
+                || Ok(session.ask(RemoteQuery::new(sql, &[&self.node]))?.is_empty()),
                 &format!("node \"{name}\" to take notice of the removal"),
             )?;
         }

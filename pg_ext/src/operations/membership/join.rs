@@ -43,7 +43,7 @@ use crate::node::log_client::{self, propose, propose_any, refused};
 use crate::node::role::set_credential;
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::dependencies::always;
 use crate::schema_change::{self, lock_ddl};
 use crate::tables::replicated::{self, InitialCopy};
@@ -427,7 +427,7 @@ fn wait_until_active_everywhere(
         member_list::wait_for_catalogs(
             || {
                 let sql = "SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
-                let state = session.ask(Query::new(sql, &[&node]))?.optional::<String>()?;
+                let state = session.ask(RemoteQuery::new(sql, &[&node]))?.optional::<String>()?;
                 Ok(state.is_some_and(|state| state == "active"))
             },
             &format!("node \"{name}\" to take notice of the new member"),

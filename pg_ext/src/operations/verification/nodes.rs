@@ -19,7 +19,7 @@ use crate::catalog::{ActingAs, registry};
 use crate::ddl::rows_here;
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::table_locks::in_subtransaction;
 use crate::tables::replicated;
 use crate::timeouts::VERIFICATION_APPLY_TIMEOUT;
@@ -49,7 +49,7 @@ pub enum Role {
 #[derive(Serialize, Deserialize)]
 pub enum Request {
     /// Runs a query and returns its rows.
-    Query(Role, String),
+    RemoteQuery(Role, String),
     /// Keeps a table's definition and partitions as they are until the transaction ends, and waits
     /// for the prepared transactions that have written it.
     Settle(TableId),
@@ -94,7 +94,7 @@ impl Nodes {
 
     /// Runs a query on a node, and then pauses in proportion to the time that it took.
     pub fn query(&self, node: NodeId, role: Role, statement: &str) -> Result<Vec<Row>, Report> {
-        self.paced(|| self.ask(node, &Request::Query(role, statement.to_owned())))
+        self.paced(|| self.ask(node, &Request::RemoteQuery(role, statement.to_owned())))
     }
 
     fn paced(&self, query: impl FnOnce() -> Result<Vec<Row>, Report>) -> Result<Vec<Row>, Report> {
@@ -136,7 +136,7 @@ impl Nodes {
         if node == self.this_node {
             return answer(request);
         }
-        Query::call("verify_on_node", &[&to_json(request)?]).ask(node)?.json()
+        RemoteQuery::call("verify_on_node", &[&to_json(request)?]).ask(node)?.json()
     }
 }
 
@@ -174,7 +174,7 @@ fn verify_on_node(request: &str) -> String {
 
 fn answer(request: &Request) -> Result<Vec<Row>, Report> {
     match request {
-        Request::Query(role, statement) => return query_here(*role, statement, false),
+        Request::RemoteQuery(role, statement) => return query_here(*role, statement, false),
         Request::Settle(table) => settle_here(rel_of(*table)?)?,
         Request::AwaitReceivedBy(node) => {
             if !replicas::lagging_replica_nodes(&[*node])?.is_empty() {

@@ -25,7 +25,7 @@ use pgrx::prelude::*;
 use crate::catalog::{database, registry};
 use crate::node::{identity, serving};
 use crate::rpc::node_session::is_called_by_node;
-use crate::rpc::query::{Argument, Query};
+use crate::rpc::query::{Argument, RemoteQuery};
 use crate::settings;
 use held::{Held, Place};
 
@@ -227,7 +227,7 @@ impl Lock {
     fn call_on(self, node: NodeId, function: &str, waits: Option<bool>) -> Result<bool, Report> {
         let mut arguments: Vec<&dyn Argument> = vec![&self.key, &self.is_pair, &self.is_shared];
         arguments.extend(waits.as_ref().map(|waits| waits as &dyn Argument));
-        Query::call(function, &arguments).ask(node)?.one()
+        RemoteQuery::call(function, &arguments).ask(node)?.one()
     }
 
     /// Takes the lock on this node. Returns false if it is not free and `waits` is false.

@@ -7,7 +7,7 @@ use pg::Report;
 use super::victim;
 use crate::rpc::observers::Answers;
 pub use crate::rpc::observers::Observers;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 use crate::timeouts::STATUS_QUERY_TIMEOUT;
 
 /// The query for a node's locks.
@@ -39,7 +39,8 @@ impl Observers {
         if node == me {
             return Ok(victim::end_wait(pid, since, &detail));
         }
-        let reply = self.ask_connected(node, &Query::call("end_wait", &[&pid, &since, &detail]))?;
+        let reply =
+            self.ask_connected(node, &RemoteQuery::call("end_wait", &[&pid, &since, &detail]))?;
         reply.map_or(Ok(false), |reply| reply.one())
     }
 }

@@ -9,7 +9,7 @@ use crate::catalog::Member;
 use crate::node::unconfirmed_commits::UNCONFIRMED_SETTING;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
-use crate::rpc::query::{Query, Reply};
+use crate::rpc::query::{RemoteQuery, Reply};
 use crate::timeouts::{RECOVERY_GRACE_PERIOD, RECOVERY_NODE_TIMEOUT};
 
 /// A prepared part of a transaction, as its node has listed it.
@@ -39,8 +39,10 @@ impl Sessions {
         let found = self.list(member)?;
         // Asked second: a node records an unconfirmed commit before the part leaves its list.
         let setting = UNCONFIRMED_SETTING.to_string_lossy().into_owned();
-        let reply = self
-            .run(member, Query::new("SELECT pg_catalog.current_setting($1, true)", &[&setting]))?;
+        let reply = self.run(
+            member,
+            RemoteQuery::new("SELECT pg_catalog.current_setting($1, true)", &[&setting]),
+        )?;
         if reply.one::<Option<String>>()?.as_deref() == Some("on") {
             listing.record_unconfirmed(member.id);
         }
@@ -52,7 +54,7 @@ impl Sessions {
     pub fn list(&mut self, member: &Member) -> Result<Vec<Prepared>, Report> {
         let rows = self.run(
             member,
-            Query::new(
+            RemoteQuery::new(
                 "SELECT gid, prepared OPERATOR(pg_catalog.<=)
                      (pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.make_interval(secs => $1))
                  FROM pg_catalog.pg_prepared_xacts
@@ -70,7 +72,9 @@ impl Sessions {
 
     /// Runs COMMIT PREPARED or ROLLBACK PREPARED on a member. Succeeds if the part is finished already.
     pub fn finish(&mut self, member: &Member, gid: &Gid, verb: &str) -> Result<(), Report> {
-        match self.run(member, Query::new(&format!("{verb} PREPARED $1"), &[&gid.to_string()])) {
+        match self
+            .run(member, RemoteQuery::new(&format!("{verb} PREPARED $1"), &[&gid.to_string()]))
+        {
             // A backend was faster.
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT => Ok(()),
             other => other.map(drop),
@@ -79,11 +83,12 @@ impl Sessions {
 
     /// What a member knows of a transaction.
     pub fn ask(&mut self, member: &Member, gid: &Gid) -> Result<Answer, Report> {
-        let reply = self.run(member, Query::call("transaction_outcome", &[&gid.to_string()]))?;
+        let reply =
+            self.run(member, RemoteQuery::call("transaction_outcome", &[&gid.to_string()]))?;
         Ok(Answer::parse(&reply.one::<String>()?))
     }
 
-    fn run(&mut self, member: &Member, query: Query<'_>) -> Result<Reply, Report> {
+    fn run(&mut self, member: &Member, query: RemoteQuery<'_>) -> Result<Reply, Report> {
         let open = |member: &Member| AutonomousConnection::to_member(member, RECOVERY_NODE_TIMEOUT);
         let session = self.0.get(member, open)?;
         let answer = session.ask(query);

@@ -19,7 +19,7 @@ use crate::catalog::registry;
 use crate::node::identity::my_identity;
 use crate::node::serving;
 use crate::node::session_kind::is_node_session;
-use crate::rpc::query::Query;
+use crate::rpc::query::RemoteQuery;
 
 /// Set by the coordinator in its sessions on other nodes. A setting is undone with its savepoint or transaction.
 static IS_ASKED_FOR: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -100,7 +100,7 @@ pub fn with_latest_rows_on<R>(
     let others = Everywhere::open(others)?;
     let ask = |value: &str| -> Result<(), Report> {
         let sql = "SELECT pg_catalog.set_config('shardman.latest_snapshots', $1, true)";
-        Ok(Query::new(sql, &[&value]).send_to(&others, false)?.collect()?)
+        Ok(RemoteQuery::new(sql, &[&value]).send_to(&others, false)?.collect()?)
     };
     ask("on")?;
     let done = {
