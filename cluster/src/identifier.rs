@@ -37,6 +37,16 @@ pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
+/// A schema and a name in it, which print as SQL with their quotes.
+#[derive(Clone, Copy)]
+pub struct Qualified<'a>(pub &'a str, pub &'a str);
+
+impl std::fmt::Display for Qualified<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}.{}", quote_identifier(self.0), quote_identifier(self.1))
+    }
+}
+
 /// Whether a character can stand in a name without quotes.
 pub fn is_of_word(c: char) -> bool {
     c == '_' || c == '$' || c.is_ascii_alphanumeric() || !c.is_ascii()
