@@ -114,11 +114,12 @@ fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
     let (key, blocker) = (key_on_node(&cluster, "t", 1)?, cluster.session(2)?);
     blocker.run(&format!("BEGIN; LOCK shardman_replica.{replica} IN SHARE MODE"))?;
     source.run(&format!("INSERT INTO t VALUES ({key}, 1)"))?;
+    let watcher = cluster.superuser(2)?;
     std::thread::scope(|scope| {
         let altering = scope.spawn(|| source.run("ALTER TABLE t ADD more int DEFAULT 5"));
         eventually("the change has come to the holder", BOUND, || {
             let told = "SELECT count(*) FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*ADD more'";
-            Ok((cluster.superuser(2)?.integer(told)? > 0).then_some(()))
+            Ok((watcher.integer(told)? > 0).then_some(()))
         })?;
         blocker.run("COMMIT")?;
         altering.join().expect("the session's thread")

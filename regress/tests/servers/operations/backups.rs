@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 const ACCOUNTS: u32 = 60;
@@ -165,10 +165,10 @@ fn a_restored_copy_writes_nothing_of_its_original() -> anyhow::Result<()> {
 }
 
 /// Backs up two nodes with replicas after `prepare`, and restores them. `look` gets a way to connect to the restored nodes.
-fn in_restored_copy(
+fn in_restored_copy<T>(
     prepare: impl FnOnce(&TestCluster) -> anyhow::Result<()>,
-    look: impl FnOnce(&dyn Fn(u16) -> anyhow::Result<Session>) -> anyhow::Result<i64>,
-) -> anyhow::Result<i64> {
+    look: impl FnOnce(&dyn Fn(u16) -> anyhow::Result<Session>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let cluster = TestCluster::up(2)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
     one.run(
@@ -183,11 +183,11 @@ fn in_restored_copy(
 }
 
 /// Restores a backup of two nodes beside their cluster, for as long as `look` takes.
-fn restore_and_look(
+fn restore_and_look<T>(
     cluster: &TestCluster,
     saved: &str,
-    look: impl FnOnce(&dyn Fn(u16) -> anyhow::Result<Session>) -> anyhow::Result<i64>,
-) -> anyhow::Result<i64> {
+    look: impl FnOnce(&dyn Fn(u16) -> anyhow::Result<Session>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let restored = cluster.dir().join("restored").display().to_string();
     let port = cluster.port(3).to_string();
     let outcome =
@@ -206,13 +206,25 @@ fn restore_and_look(
 /// Each restored server holds its first statement for ten seconds.
 #[test]
 fn a_restore_waits_for_all_servers_at_the_same_time() -> anyhow::Result<()> {
-    let started = "SELECT extract(epoch FROM pg_postmaster_start_time())::bigint";
-    let apart = in_restored_copy(
-        |_| Ok(()),
-        |node| Ok(node(2)?.integer(started)? - node(1)?.integer(started)?),
-    )?;
-    ensure!(apart < 10, "the second server was ready {apart} s after the first");
-    Ok(())
+    let log_sessions = |admin: Session| {
+        admin.run("ALTER SYSTEM SET log_connections = on")?;
+        admin.run("ALTER SYSTEM SET log_disconnections = on")
+    };
+    // Log lines begin with their time, so they sort in the order of events.
+    let first_line = |admin: Session, event: &str| {
+        let log = std::fs::read_to_string(admin.value("SHOW data_directory")? + ".log")?;
+        let line = log.lines().find(|line| line.contains(event) && line.contains("user=postgres"));
+        line.map(str::to_owned).with_context(|| format!("the log has no \"{event}\""))
+    };
+    in_restored_copy(
+        |cluster| (1..=2).try_for_each(|node| log_sessions(cluster.superuser(node)?)),
+        |node| {
+            let ended = first_line(node(1)?, "disconnection:")?;
+            let began = first_line(node(2)?, "connection authorized:")?;
+            ensure!(began < ended, "one server was asked after the other:\n{ended}\n{began}");
+            Ok(())
+        },
+    )
 }
 
 /// A restored server reports new sessions as read-only, and takes that back for those of other nodes.
@@ -265,23 +277,30 @@ fn logs_and_jobs_that_begin_during_a_backup_block_nothing_after_its_restore() ->
     )?;
     // Its locks keep the jobs from ending.
     reader.run("BEGIN; SELECT FROM m, d")?;
-    let saved = backup_beside(
-        &cluster,
-        "SELECT shardman.add_log('late');
+    let script = "SELECT shardman.add_log('late');
          CREATE TABLE l (id int PRIMARY KEY) WITH (replicated, log = 'late'); INSERT INTO l VALUES (1);
          SELECT shardman.move_part(part_name, 2) FROM shardman.parts WHERE rel = 'm'::regclass AND node_id = 1;
-         -- This cancels the job, whose clean-up waits for the same locks.
-         SET statement_timeout = '3s';
+         SET statement_timeout = '60s';
          \\unset ON_ERROR_STOP
          SELECT shardman.redistribute_table('d', num_parts => 3);
          \\set ON_ERROR_STOP
-         SET statement_timeout = '60s';
          DO $$ BEGIN
              WHILE NOT EXISTS (SELECT FROM shardman.move, pg_namespace WHERE nspname LIKE 'shardman_new_job%') LOOP
                  PERFORM pg_sleep(0.05); COMMIT;
              END LOOP;
-         END $$",
-    )?;
+         END $$";
+    // This cancels the redistribution, whose clean-up waits for the same locks.
+    let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity
+        WHERE query ~ '^[[:space:]]*SELECT shardman.redistribute_table'
+          AND EXISTS (SELECT FROM shardman.cmd_log WHERE cmd_type <> 'move' AND state ~ 'switching')";
+    let admin = cluster.superuser(1)?;
+    let saved = std::thread::scope(|scope| {
+        let backup = scope.spawn(|| backup_beside(&cluster, script));
+        eventually("the redistribution waits for the reader", Duration::from_secs(240), || {
+            Ok((backup.is_finished() || admin.integer(cancel)? > 0).then_some(()))
+        })?;
+        backup.join().expect("no panic")
+    })?;
     reader.run("COMMIT")?;
     let rows = restore_and_look(&cluster, &saved, |node| {
         let session = node(1)?;

@@ -11,6 +11,29 @@ use super::server::Server;
 pub const BOUND: Duration = Duration::from_secs(90);
 pub const ACCOUNTS: i64 = 60;
 
+/// Like [`eventually`], for a lasting state whose check is expensive: it opens sessions or asks all nodes.
+pub fn poll_slowly<T>(
+    what: &str,
+    mut look: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    let mut pause = Duration::ZERO;
+    eventually(what, BOUND, || {
+        std::thread::sleep(pause);
+        pause = (pause + Duration::from_millis(25)).min(Duration::from_millis(250));
+        look()
+    })
+}
+
+/// Waits until a counter has grown by `steps`. The timeout applies to each step, so no rate is required.
+pub fn grows_by(what: &str, counter: &AtomicI64, steps: i64) -> anyhow::Result<()> {
+    let first = counter.load(Ordering::Relaxed);
+    (1..=steps).try_for_each(|step| {
+        eventually(what, BOUND, || {
+            Ok((counter.load(Ordering::Relaxed) >= first + step).then_some(()))
+        })
+    })
+}
+
 /// Makes a standby of the server of a node, registers it, and waits until it is in sync.
 /// `of` is how a superuser reaches that server.
 pub fn add_standby(cluster: &TestCluster, of: &str, place: u16) -> anyhow::Result<Server> {
@@ -32,7 +55,7 @@ pub fn bank(cluster: &TestCluster) -> anyhow::Result<Session> {
     let session = cluster.session(1)?;
     session.run(&format!(
         "CREATE TABLE account (id integer PRIMARY KEY, balance integer) WITH (distributed_by = 'id', num_parts = 6);
-         CREATE TABLE done (id bigint PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6);
+         CREATE TABLE done (id bigint PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3);
          INSERT INTO account SELECT i, 1000 FROM generate_series(1, {ACCOUNTS}) AS i"
     ))?;
     Ok(session)
@@ -40,11 +63,23 @@ pub fn bank(cluster: &TestCluster) -> anyhow::Result<Session> {
 
 /// Moves money through one node until it is told to stop, whatever fails. Returns the
 /// transfers that were acknowledged.
-fn transfer(connstr: &str, stop: &AtomicBool, next: &AtomicI64) -> Vec<i64> {
+fn transfer(
+    connstr: &str,
+    stop: &AtomicBool,
+    next: &AtomicI64,
+    acknowledged: &AtomicI64,
+) -> Vec<i64> {
+    // A client runs at full speed until well after a test's action has begun, and then leaves the CPU to that action.
+    const AT_FULL_SPEED: usize = 200;
+    const PAUSE: Duration = Duration::from_millis(20);
+    const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
     let (mut done, mut session) = (Vec::new(), None);
     while !stop.load(Ordering::Relaxed) {
         let Some(open) = &session else {
             session = Session::open(connstr).ok();
+            if session.is_none() {
+                std::thread::sleep(PAUSE_AFTER_FAILURE);
+            }
             continue;
         };
         let id = next.fetch_add(1, Ordering::Relaxed);
@@ -59,8 +94,15 @@ fn transfer(connstr: &str, stop: &AtomicBool, next: &AtomicI64) -> Vec<i64> {
         ));
         if moved.is_ok() {
             done.push(id);
-        } else if open.run("ROLLBACK").is_err() {
-            session = None;
+            acknowledged.fetch_add(1, Ordering::Relaxed);
+            if done.len() > AT_FULL_SPEED {
+                std::thread::sleep(PAUSE);
+            }
+        } else {
+            if open.run("ROLLBACK").is_err() {
+                session = None;
+            }
+            std::thread::sleep(PAUSE_AFTER_FAILURE);
         }
     }
     done
@@ -91,21 +133,19 @@ pub fn amid_transfers<T>(
     let witness = Session::open(&through[0])?;
     let first = witness.integer("SELECT greatest(max(id), 0) + 1 FROM done")?;
     let (stop, next) = (AtomicBool::new(false), AtomicI64::new(first));
+    let acknowledged = AtomicI64::new(0);
     let (done, acted) = std::thread::scope(|scope| {
-        let clients: Vec<_> =
-            through.iter().map(|it| scope.spawn(|| transfer(it, &stop, &next))).collect();
-        let acted = eventually("money moves", BOUND, || {
-            Ok((next.load(Ordering::Relaxed) > first + 100).then_some(()))
-        })
-        .and_then(|()| act());
-        let last = next.load(Ordering::Relaxed);
-        let moves = eventually("money moves again", BOUND, || {
-            Ok((next.load(Ordering::Relaxed) > last + 100).then_some(()))
-        });
+        let clients: Vec<_> = through
+            .iter()
+            .map(|it| scope.spawn(|| transfer(it, &stop, &next, &acknowledged)))
+            .collect();
+        let acted = grows_by("money moves", &acknowledged, 100)
+            .and_then(|()| act())
+            .and_then(|acted| grows_by("money moves again", &acknowledged, 100).map(|()| acted));
         stop.store(true, Ordering::Relaxed);
         let done: Vec<_> =
             clients.into_iter().flat_map(|it| it.join().expect("no panic")).collect();
-        (done, moves.and(acted))
+        (done, acted)
     });
     let acted = acted?;
     is_whole(&witness, &done)?;
@@ -123,7 +163,7 @@ pub fn lose(
 ) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     kill()?;
-    eventually("the standby has the place", BOUND, || {
+    poll_slowly("the standby has the place", || {
         standby.session()?.run(WRITE_EVERYWHERE).map(Some)
     })?;
     Ok(begun.elapsed())

@@ -1,12 +1,12 @@
 //! The password that nodes log in to each other with.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
 use regress::{Moment, ORDINARY_ROLE, Session, TestCluster, eventually};
 
-use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
+use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, grows_by, lose};
 use super::server::Server;
 use super::witness::plain_server;
 
@@ -20,13 +20,12 @@ fn known(session: &Session) -> anyhow::Result<Vec<String>> {
 }
 
 /// Uses all nodes in new sessions, one after the other, until it is told to stop.
-fn come_and_go(connstr: &str, stop: &AtomicBool) -> anyhow::Result<u32> {
-    let mut done = 0;
+fn come_and_go(connstr: &str, stop: &AtomicBool, done: &AtomicI64) -> anyhow::Result<()> {
     while !stop.load(Ordering::Relaxed) {
         Session::open(connstr)?.run("UPDATE account SET balance = balance + 0")?;
-        done += 1;
+        done.fetch_add(1, Ordering::Relaxed);
     }
-    Ok(done)
+    Ok(())
 }
 
 #[test]
@@ -43,21 +42,23 @@ fn the_credential_changes_while_clients_come_and_go() -> anyhow::Result<()> {
     let old_copy = Server::backup_of(&cluster, 2, 7)?;
     let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 6)?;
     let before = cluster.credential(1)?;
-    let stop = AtomicBool::new(false);
+    let (stop, counters) = (AtomicBool::new(false), [0; 3].map(AtomicI64::new));
     std::thread::scope(|scope| {
         let connstrs: Vec<_> = (1..=3).map(|node| cluster.connstr(node)).collect();
         let stop = &stop;
         let clients: Vec<_> = connstrs
             .into_iter()
-            .map(|connstr| scope.spawn(move || come_and_go(&connstr, stop)))
+            .zip(&counters)
+            .map(|(connstr, done)| scope.spawn(move || come_and_go(&connstr, stop, done)))
             .collect();
         let changed = (0..3).try_for_each(|_| {
             one.run("SELECT shardman.change_credential()")?;
-            one.run("SELECT pg_sleep(0.5)")
+            // The second session of each client has begun after the change.
+            counters.iter().try_for_each(|done| grows_by("clients come", done, 2))
         });
         stop.store(true, Ordering::Relaxed);
         for client in clients {
-            ensure!(client.join().expect("no panic")? > 0, "no client came");
+            client.join().expect("no panic")?;
         }
         changed
     })?;

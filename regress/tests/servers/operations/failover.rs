@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::ensure;
 use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
-use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
+use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose, poll_slowly};
 use super::server::{Server, stop};
 
 #[test]
@@ -71,7 +71,7 @@ fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Resul
     cluster.proxy(1).refuse_nodes(&[3]);
     let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     cluster.on_node("kill", 3)?;
-    eventually("the standby has promoted itself", BOUND, || {
+    poll_slowly("the standby has promoted itself", || {
         Ok((standby.session()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
     })
 }
@@ -106,12 +106,17 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     three.run("CREATE TABLE local (id integer); SET statement_timeout = '500ms'")?;
     standby.stop()?;
     three.run("INSERT INTO local VALUES (1)")?;
+    three.run("RESET statement_timeout")?;
     ensure!(three.integer("SELECT count(*) FROM shardman.standbys WHERE in_sync")? == 0);
     in_sync(0)?;
     let refused = cluster.superuser(1)?.failure(&format!("SELECT shardman.fail_over({id})"))?;
     ensure!(refused.message().contains("not in sync"), "{refused}");
     standby.start()?;
     in_sync(1)?;
+    // A standby in sync has received all commits, but may not have replayed them.
+    let receiver = standby.superuser()?;
+    let received = receiver.value("SELECT pg_last_wal_receive_lsn()")?;
+    super::promotion::until(&receiver, &format!("pg_last_wal_replay_lsn() >= '{received}'"))?;
     // It answers on what is its node's alone.
     ensure!(standby.session()?.integer("SELECT count(*) FROM local")? == 1);
 
@@ -119,7 +124,7 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     let client = cluster.session(3)?;
     client.run("SELECT 1")?;
     cluster.on_node("pause", 3)?;
-    eventually("the standby has its place", BOUND, || {
+    poll_slowly("the standby has its place", || {
         standby.session()?.run("UPDATE account SET balance = balance + 1").map(Some)
     })?;
     cluster.on_node("resume", 3)?;

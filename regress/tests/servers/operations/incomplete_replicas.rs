@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use regress::{Moment, TestCluster, db_error, eventually};
 
-use super::bank::BOUND;
+use super::bank::{BOUND, poll_slowly};
 use super::waiting_commits::{Replicated, TABLE};
 
 const MADE: &str = "SELECT made FROM shardman.held_replica WHERE is_complete";
@@ -13,7 +13,7 @@ const MADE: &str = "SELECT made FROM shardman.held_replica WHERE is_complete";
 impl Replicated {
     /// Waits until a replica is in sync that was made later than the one of `made`.
     fn is_rebuilt(&self, made: &str) -> anyhow::Result<()> {
-        eventually("the replica is rebuilt", BOUND, || {
+        poll_slowly("the replica is rebuilt", || {
             let mut all = Vec::new();
             for node in 1..=3 {
                 all.extend(self.cluster.session(node)?.rows(MADE)?.into_iter().flatten().flatten());
@@ -173,7 +173,7 @@ fn health_misses_replicas_of_a_schema_and_of_a_group_without_its_first_table() -
         "health() says \"{detail}\""
     );
     drop(old);
-    eventually("they are there", BOUND, || {
+    poll_slowly("they are there", || {
         Ok((admin.value(&format!("SELECT ok {check}"))? == "t").then_some(()))
     })
 }

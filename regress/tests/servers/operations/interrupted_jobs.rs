@@ -127,6 +127,7 @@ fn jobs_for_indexes_keep_the_names_that_they_rely_on() -> anyhow::Result<()> {
     writer.run("COMMIT")?;
     build.outcome()?;
     drop.outcome()?;
+    admin.run("RESET lock_timeout")?;
     admin.run("ALTER TABLE t RENAME v TO w")
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use regress::{Session, TestCluster, eventually};
 
-use super::bank::BOUND;
+use super::bank::{BOUND, poll_slowly};
 use super::server::Erased;
 
 const NODES: u16 = 3;
@@ -15,7 +15,7 @@ const NODES: u16 = 3;
 pub fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
     let mut fewest = usize::MAX;
     while fewest > 0 {
-        fewest = eventually("one more partition has its replicas", BOUND, || {
+        fewest = poll_slowly("one more partition has its replicas", || {
             let faults = faults_of_replicas(sessions)?;
             ensure!(faults.len() < fewest, "{}", faults.join("; "));
             Ok(Some(faults.len()))
@@ -51,7 +51,7 @@ fn faults_of_replicas(sessions: &[&Session]) -> anyhow::Result<Vec<String>> {
 
 /// Waits until all replicas are equal to their partitions.
 pub fn are_equal(sessions: &[&Session]) -> anyhow::Result<()> {
-    eventually("replicas are equal to their partitions", BOUND, || {
+    poll_slowly("replicas are equal to their partitions", || {
         sessions.iter().try_for_each(|holder| compare(holder, sessions)).map(Some)
     })
 }
@@ -64,19 +64,16 @@ fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
         ))
     };
     let tables = holder.rows(
-        "SELECT quote_ident(r.part_name), n.name FROM shardman.replicas AS r JOIN shardman.nodes AS n ON n.id = r.source
-         WHERE r.node_id = shardman.my_id()",
+        "SELECT quote_ident(part_name), source FROM shardman.replicas WHERE node_id = shardman.my_id()",
     )?;
     for row in tables {
-        let [Some(table), Some(name)] = &row[..] else { anyhow::bail!("{row:?}") };
-        let names = |it: &&&Session| {
-            it.value("SELECT name FROM shardman.nodes WHERE id = shardman.my_id()")
-                .is_ok_and(|own| own == *name)
-        };
-        let Some(writer) = all.iter().find(names) else { continue };
+        let [Some(table), Some(source)] = &row[..] else { anyhow::bail!("{row:?}") };
+        let is_source =
+            |it: &&&Session| it.value("SELECT shardman.my_id()").is_ok_and(|own| own == *source);
+        let Some(writer) = all.iter().find(is_source) else { continue };
         let there = hash(writer, &format!("shardman_data.{table}"))?;
         let here = hash(holder, &format!("shardman_replica.{table}"))?;
-        ensure!(there == here, "{table}: {there} on {name}, {here} in the replica");
+        ensure!(there == here, "{table}: {there} on node {source}, {here} in the replica");
     }
     Ok(())
 }

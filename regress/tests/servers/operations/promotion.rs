@@ -6,9 +6,10 @@ use anyhow::{Context, ensure};
 use cluster::identifier::quote_identifier;
 use regress::{PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node};
 
-use super::bank::BOUND;
+use super::bank::{BOUND, poll_slowly};
 use super::server::Server;
 use crate::twins::are_refused;
+use crate::waiting::pause_worker;
 
 const T: &str = "\"Überweisung t\"";
 
@@ -96,7 +97,7 @@ fn kill_during_commits(
     let decisions = format!("FROM shardman_replica.commit_decision WHERE coordinator = {node}");
     until(&target, &format!("count(*) = 0 {decisions}"))?;
     // Otherwise the keeper would take the replica out of sync.
-    let _keeper = pause(&victim, "backend_type = 'shardman keeper'")?;
+    let _keeper = pause_worker(&victim, "keeper")?;
     let sender = pause(&victim, "backend_type = 'walsender'")?;
     let (process, first) = commit_unacknowledged(cluster, node, received)?;
     let _backend = pause(&victim, &process)?;
@@ -132,7 +133,7 @@ fn fail_over_during_commits(coordinator_returns: bool) -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let two = cluster.session(2)?;
     let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
-    let recovery = pause(&cluster.superuser(2)?, "backend_type = 'shardman recovery worker'")?;
+    let recovery = pause_worker(&cluster.superuser(2)?, "recovery worker")?;
     kill_during_commits(&cluster, 3, &[(T, own[0]), (T, other[0])], &[(T, own[1]), (T, other[1])])?;
     until_failed_over(&one, 3)?;
     // The target has cleared away what it had received.
@@ -163,7 +164,7 @@ fn a_participant_that_fails_with_its_coordinator_gets_the_same_outcome() -> anyh
     let (own, other) = (keys_on_node(&cluster, T, 4)?, keys_on_node(&cluster, T, 2)?);
     let plain = keys_on_node(&cluster, "u", 2)?;
     let rows = |at: usize| [(T, own[at]), (T, other[at]), ("u", plain[at])];
-    let recovery = pause(&cluster.superuser(2)?, "backend_type = 'shardman recovery worker'")?;
+    let recovery = pause_worker(&cluster.superuser(2)?, "recovery worker")?;
     kill_during_commits(&cluster, 4, &rows(0), &rows(1))?;
     cluster.on_node("kill", 2)?;
     drop(recovery);
@@ -186,8 +187,8 @@ fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_fro
     let (coordinator, victim) = (cluster.superuser(1)?, cluster.superuser(2)?);
     let keys = [keys_on_node(&cluster, T, 1)?[0], keys_on_node(&cluster, T, 2)?[0]];
     // Node 3 receives node 2's PREPARE, but not its COMMIT PREPARED.
-    let keeper = pause(&coordinator, "backend_type = 'shardman keeper'")?;
-    let _keeper = pause(&victim, "backend_type = 'shardman keeper'")?;
+    let keeper = pause_worker(&coordinator, "keeper")?;
+    let _keeper = pause_worker(&victim, "keeper")?;
     let sender = pause(&coordinator, "backend_type = 'walsender'")?;
     let (_, commit) = commit_unacknowledged(&cluster, 1, &[(T, keys[0]), (T, keys[1])])?;
     let _sender = pause(&victim, "backend_type = 'walsender'")?;
@@ -334,7 +335,7 @@ fn a_failover_waits_for_a_replica_node_that_is_down() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(4)?;
     drop(one);
     // Node 4 must not notice that node 1 dies a moment before it.
-    let keeper = pause(&cluster.superuser(4)?, "backend_type = 'shardman keeper'")?;
+    let keeper = pause_worker(&cluster.superuser(4)?, "keeper")?;
     cluster.on_node("kill", 1)?;
     cluster.on_node("kill", 4)?;
     drop(keeper);
@@ -370,15 +371,15 @@ fn the_only_survivor_promotes_its_replicas_when_the_cluster_is_restored() -> any
     let cluster = TestCluster::with_unusual_defaults(3)?;
     create(&cluster.session(2)?, T, 3, 2)?;
     let _keepers = [1, 3]
-        .map(|node| pause(&cluster.superuser(node)?, "backend_type = 'shardman keeper'"))
+        .map(|node| pause_worker(&cluster.superuser(node)?, "keeper"))
         .into_iter()
         .collect::<anyhow::Result<Vec<_>>>()?;
-    let keeper = pause(&cluster.superuser(2)?, "backend_type = 'shardman keeper'")?;
+    let keeper = pause_worker(&cluster.superuser(2)?, "keeper")?;
     cluster.on_node("kill", 1)?;
     cluster.on_node("kill", 3)?;
     drop(keeper);
     // A node that is cut off ends its sessions once.
-    eventually("the survivor has no leader", BOUND, || {
+    poll_slowly("the survivor has no leader", || {
         cluster.superuser(2)?.run("SELECT shardman.restore_cluster(lost => '{1, 3}')").map(Some)
     })?;
     let two = cluster.superuser(2)?;

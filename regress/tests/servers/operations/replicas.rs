@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
-use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank};
+use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank, poll_slowly};
 use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
 
 #[test]
@@ -253,7 +253,7 @@ fn snapshots_do_not_wait_for_a_lost_node_whose_partitions_have_gone_on() -> anyh
     let _lost = LostDisk::of(&cluster, 3)?;
     cluster.on_node("stop", 2)?;
     cluster.on_node("start", 2)?;
-    let count = eventually("a snapshot of the cluster is taken", BOUND, || {
+    let count = poll_slowly("a snapshot of the cluster is taken", || {
         cluster
             .session(1)?
             .integer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t")
@@ -387,6 +387,41 @@ fn replicas_are_made_though_nodes_die_at_each_step() -> anyhow::Result<()> {
     die_while_replicas_are_made(&STEPS)
 }
 
+/// Has the replicas of `account` built again, and returns the source and the holder of one that is seen at `step`.
+fn replica_at_step(
+    cluster: &TestCluster,
+    all: &[Session],
+    step: &str,
+) -> anyhow::Result<(String, String)> {
+    const BUILT: &str = "SELECT count(*) FROM shardman.held_replica WHERE is_complete";
+    let admin = cluster.superuser(1)?;
+    let parts =
+        admin.integer("SELECT count(*) FROM shardman.parts WHERE rel = 'account'::regclass")?;
+    // Nothing holds a job at a step, so all of them may pass it unseen.
+    for _ in 0..5 {
+        admin.run("SELECT shardman.set_replevel('account', 0)")?;
+        have_replicas(&all.iter().collect::<Vec<_>>())?;
+        admin.run("SELECT shardman.set_replevel('account', 1)")?;
+        let seen = eventually("a replica is on its way", BOUND, || {
+            let mut built = 0;
+            for session in all {
+                built += session.integer(BUILT)?;
+                if let Some(source) = &session.rows(step)?[0][0] {
+                    return Ok(Some(Some((
+                        source.clone(),
+                        session.value("SELECT shardman.my_id()")?,
+                    ))));
+                }
+            }
+            Ok((built == parts).then_some(None))
+        })?;
+        if let Some(nodes) = seen {
+            return Ok(nodes);
+        }
+    }
+    anyhow::bail!("no replica was seen at this step: {step}")
+}
+
 /// At each step first the node that makes a replica dies, then one that it makes it of.
 fn die_while_replicas_are_made(steps: &[&str]) -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
@@ -395,18 +430,8 @@ fn die_while_replicas_are_made(steps: &[&str]) -> anyhow::Result<()> {
     let ids = "SELECT shardman.my_id()";
     for (step, is_source) in steps.iter().flat_map(|step| [(step, false), (step, true)]) {
         let all = sessions()?;
-        cluster.superuser(1)?.run("SELECT shardman.set_replevel('account', 0)")?;
-        have_replicas(&all.iter().collect::<Vec<_>>())?;
-        cluster.superuser(1)?.run("SELECT shardman.set_replevel('account', 1)")?;
-        let victim = eventually("a replica is on its way", BOUND, || {
-            for session in &all {
-                if let Some(source) = &session.rows(step)?[0][0] {
-                    let holder = session.value(ids)?;
-                    return Ok(Some(if is_source { source.clone() } else { holder }));
-                }
-            }
-            Ok(None)
-        })?;
+        let (source, holder) = replica_at_step(&cluster, &all, step)?;
+        let victim = if is_source { source } else { holder };
         let place = all.iter().position(|it| it.value(ids).is_ok_and(|id| id == victim));
         let victim = place.context("a node of the cluster")? as u16 + 1;
         drop(all);

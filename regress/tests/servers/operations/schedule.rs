@@ -1,5 +1,7 @@
 //! Restore points that are created by themselves.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use regress::{Session, TestCluster, eventually};
 
@@ -10,11 +12,13 @@ const POINTS: &str =
 
 /// The name of the one that was created as number `count`.
 fn name_of(session: &Session, count: i64) -> anyhow::Result<String> {
-    eventually("the restore point is there", BOUND, || {
-        let is_there = session.integer(&format!("SELECT count(*) {POINTS}"))? == count;
-        Ok(is_there.then_some(()))
-    })?;
-    session.value(&format!("SELECT state::jsonb #>> '{{}}' {POINTS} ORDER BY id DESC LIMIT 1"))
+    let name =
+        format!("SELECT state::jsonb #>> '{{}}' {POINTS} ORDER BY id OFFSET {count} - 1 LIMIT 1");
+    // The interval alone takes most of the usual timeout.
+    eventually("the restore point is there", 2 * BOUND, || {
+        std::thread::sleep(Duration::from_millis(500));
+        session.value(&name).map(Some)
+    })
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Nodes that are lost, and standbys that take their places.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
 use regress::{Session, TestCluster, eventually};
 
+use super::bank::{grows_by, poll_slowly};
 use super::server::Server;
 
 const BOUND: Duration = Duration::from_secs(90);
@@ -197,18 +198,24 @@ fn copies_of_all_nodes_begin_a_cluster_of_their_own() -> anyhow::Result<()> {
 }
 
 /// Moves money between accounts on any nodes until it is told to stop.
-fn transfer(cluster: &TestCluster, node: u16, stop: &AtomicBool) -> anyhow::Result<u32> {
-    let (session, mut done) = (cluster.session(node)?, 0);
+fn transfer(
+    cluster: &TestCluster,
+    node: u16,
+    stop: &AtomicBool,
+    counter: &AtomicI64,
+) -> anyhow::Result<()> {
+    let session = cluster.session(node)?;
     while !stop.load(Ordering::Relaxed) {
-        let (from, to) = (1 + done * 7 % 100, 1 + (done * 13 + u32::from(node)) % 100);
+        let done = counter.load(Ordering::Relaxed);
+        let (from, to) = (1 + done * 7 % 100, 1 + (done * 13 + i64::from(node)) % 100);
         session.run(&format!(
             "BEGIN; UPDATE t SET v = v - 1 WHERE id = {}; UPDATE t SET v = v + 1 WHERE id = {}; COMMIT",
             from.min(to),
             from.max(to)
         ))?;
-        done += 1;
+        counter.fetch_add(1, Ordering::Relaxed);
     }
-    Ok(done)
+    Ok(())
 }
 
 #[test]
@@ -228,23 +235,27 @@ fn all_nodes_are_recovered_to_one_instant_under_load() -> anyhow::Result<()> {
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
     let (cluster, stop) = (&cluster, &AtomicBool::new(false));
+    let counters = [0; 3].map(AtomicI64::new);
+    let money_moves = || counters.iter().try_for_each(|done| grows_by("money moves", done, 5));
     std::thread::scope(|scope| {
-        let clients: Vec<_> =
-            (1..=3).map(|node| scope.spawn(move || transfer(cluster, node, stop))).collect();
-        let created = one.run("SELECT pg_sleep(1)").and_then(|()| {
+        let clients: Vec<_> = (1..=3)
+            .zip(&counters)
+            .map(|(node, done)| scope.spawn(move || transfer(cluster, node, stop, done)))
+            .collect();
+        let created = money_moves().and_then(|()| {
             cluster.superuser(1)?.run("SELECT shardman.create_restore_point('one')")?;
             // What comes afterwards is not to be seen.
-            one.run("SELECT pg_sleep(1); CREATE TABLE late (id integer PRIMARY KEY) WITH (distributed_by = 'id')")
+            money_moves()?;
+            one.run("CREATE TABLE late (id integer PRIMARY KEY) WITH (distributed_by = 'id')")
         });
         stop.store(true, Ordering::Relaxed);
         for client in clients {
-            let done = client.join().expect("no panic")?;
-            ensure!(done > 0, "nothing was transferred");
+            client.join().expect("no panic")?;
         }
         created
     })?;
     for copy in &copies {
-        eventually("the copy has come to the restore point", BOUND, || {
+        poll_slowly("the copy has come to the restore point", || {
             Ok((copy.superuser()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
         })?;
     }

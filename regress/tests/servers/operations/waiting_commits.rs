@@ -149,6 +149,7 @@ fn a_commit_that_a_crash_has_interrupted_is_not_seen_while_a_replica_in_sync_lac
             let session = stage.cluster.session(stage.source)?;
             Ok((!waits(&session, pid)? && is_seen(&session, TABLE, 1)?).then_some(session))
         })?;
+        session.run("RESET statement_timeout")?;
         let in_sync = "SELECT coalesce(sum(cardinality(in_sync)), 0) FROM shardman.replica_holders";
         ensure!(session.integer(in_sync)? == 0, "a replica without the row would be promoted");
         Ok(())

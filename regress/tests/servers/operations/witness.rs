@@ -1,11 +1,9 @@
 //! Two nodes and a server that only votes.
 
-use std::time::Duration;
-
 use anyhow::{Context, ensure};
 use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually};
 
-use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
+use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose, poll_slowly};
 
 /// A server that belongs to no cluster yet.
 pub fn plain_server() -> anyhow::Result<TestCluster> {
@@ -49,7 +47,7 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     );
     let refused = there.failure("CREATE TABLE own (id integer PRIMARY KEY) WITH (replicated)")?;
     ensure!(refused.message().contains("is a witness"), "{refused:?}");
-    eventually("all is well", BOUND, || {
+    poll_slowly("all is well", || {
         let troubles = admin.value(
             "SELECT coalesce(string_agg(detail, '; '), '') FROM shardman.health() WHERE NOT ok",
         )?;
@@ -77,7 +75,7 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
         session.run("CREATE TABLE more (id integer PRIMARY KEY) WITH (distributed_by = 'id'); DROP TABLE more")?;
     }
     let transaction = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM account; COMMIT";
-    eventually("snapshots of both nodes", Duration::from_secs(20), || {
+    poll_slowly("snapshots of both nodes", || {
         // A failure leaves its session in the transaction.
         cluster.session(1)?.run(transaction).map(Some)
     })?;
@@ -93,7 +91,7 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     ensure!(there.integer("SELECT count(*) FROM late")? == 100);
     ensure!(there.integer("SELECT count(*) FROM copied")? == 3);
     admin.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({id}))"))?;
-    eventually("it is none any more", BOUND, || {
+    poll_slowly("it is none any more", || {
         let there = Session::open(&witness.connstr(1))?;
         Ok(there.value("SELECT shardman.my_id() IS NULL")?.eq("t").then_some(()))
     })
