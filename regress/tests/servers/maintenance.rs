@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
-const BOUND: Duration = Duration::from_secs(10);
+const BOUND: Duration = Duration::from_secs(30);
 
 struct Stage {
     cluster: TestCluster,

@@ -52,14 +52,13 @@ impl Stage {
         Ok(digests[0].clone())
     }
 
-    /// Runs a statement as the owner on node `at` and finds its effect on all.
-    fn changes(&self, at: usize, sql: &str) -> anyhow::Result<()> {
-        let before = self.agree()?;
+    /// Runs a statement as the owner on node `at` and finds its effect on all. Takes and returns the schema's digest.
+    fn changes(&self, before: &str, at: usize, sql: &str) -> anyhow::Result<String> {
         self.nodes[at].run("SET ROLE owner")?;
         self.nodes[at].run(sql)?;
         let after = self.agree().map_err(|error| error.context(format!("after: {sql}")))?;
         anyhow::ensure!(before != after, "nothing was changed by: {sql}");
-        Ok(())
+        Ok(after)
     }
 }
 
@@ -110,8 +109,9 @@ fn a_change_of_a_sharded_table_is_one_on_every_node() -> anyhow::Result<()> {
         "ALTER TABLE t SET SCHEMA other_schema",
         "ALTER TABLE other_schema.t RENAME TO renamed",
     ];
+    let mut digest = stage.agree()?;
     for (at, sql) in statements.iter().enumerate() {
-        stage.changes(at % 3, sql)?;
+        digest = stage.changes(&digest, at % 3, sql)?;
     }
     // Rows are where they were, and found by the new name of the key.
     for node in &stage.nodes {
@@ -141,8 +141,12 @@ fn names_that_postgresql_chooses_are_the_same_everywhere() -> anyhow::Result<()>
         "CREATE TABLE local (a integer CONSTRAINT t_id_check CHECK (a > 0));
          CREATE TABLE t_pkey (a integer)",
     )?;
-    stage.changes(0, "ALTER TABLE t ADD CHECK (id > 0)")?;
-    stage.changes(0, "ALTER TABLE t ALTER COLUMN note SET NOT NULL, ADD CHECK (note <> '')")?;
+    let digest = stage.changes(&stage.agree()?, 0, "ALTER TABLE t ADD CHECK (id > 0)")?;
+    stage.changes(
+        &digest,
+        0,
+        "ALTER TABLE t ALTER COLUMN note SET NOT NULL, ADD CHECK (note <> '')",
+    )?;
     // The name of an index cannot be made alike: another relation has it.
     stage.nodes[0].run("SET ROLE owner")?;
     let error = stage.nodes[0].failure("ALTER TABLE t ADD PRIMARY KEY (id)")?;

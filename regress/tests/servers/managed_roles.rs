@@ -36,6 +36,9 @@ fn a_managed_role_is_the_same_on_every_node() -> anyhow::Result<()> {
     let mut nodes = vec![cluster.superuser(1)?, cluster.superuser(2)?];
     nodes[1].run("ALTER SYSTEM SET log_statement = 'all'; ")?;
     nodes[1].run("SELECT pg_reload_conf()")?;
+    eventually("the setting is in force", Duration::from_secs(60), || {
+        Ok((nodes[1].value("SHOW log_statement")? == "all").then_some(()))
+    })?;
     let statements = [
         "CREATE ROLE app LOGIN PASSWORD 'geheim' CONNECTION LIMIT 7 IN ROLE global",
         "CREATE USER dba CREATEDB CREATEROLE IN ROLE global",

@@ -235,7 +235,12 @@ fn a_rebalancing_tries_again_what_fails_and_says_why_it_did() -> anyhow::Result<
             session.run(&format!("ALTER SYSTEM SET item.is_refused = '{is_refused}'"))?;
             session.run("SELECT pg_reload_conf()")?;
         }
-        Ok(())
+        (1..=2).try_for_each(|node| {
+            let session = stage.cluster.superuser(node)?;
+            let is_set =
+                format!("SELECT current_setting('item.is_refused')::boolean = {is_refused}");
+            eventually(&is_set, BOUND, || Ok((session.value(&is_set)? == "t").then_some(())))
+        })
     };
     refuse(false)?;
     // Where it is switched on, no row is taken. A move evaluates only checks that seem immutable.

@@ -159,14 +159,24 @@ fn a_cancel_that_the_owner_ignores_denies_nothing() -> anyhow::Result<()> {
     )?;
     one.run("INSERT INTO t SELECT g, 0 FROM generate_series(1, 12) g")?;
     let remote = ids_on_other_nodes(&one)?;
-    one.run("SET statement_timeout = '300ms'")?;
     for id in &remote[..3] {
-        // It was committed over there: 57014 would say that it was not.
-        one.run(&format!("UPDATE t SET v = 1 WHERE id = {id}"))?;
+        // A timeout that expires before the owner is in the function does cancel the statement.
+        for timeout in ["300ms", "3s", "15s"] {
+            one.run(&format!("SET statement_timeout = '{timeout}'"))?;
+            let outcome = one.run(&format!("UPDATE t SET v = v + 1 WHERE id = {id}"));
+            one.run("RESET statement_timeout")?;
+            if crate::waiting::code_of(&outcome) != Some("57014") {
+                outcome?;
+                break;
+            }
+            let value = one.integer(&format!("SELECT v FROM t WHERE id = {id}"))?;
+            anyhow::ensure!(value == 0, "a committed statement was reported as canceled");
+        }
         // What was too late for that statement is not in time for another.
         anyhow::ensure!(one.integer(&format!("SELECT v FROM t WHERE id = {id}"))? == 1);
     }
     // Cancels are heeded again.
+    one.run("SET statement_timeout = '300ms'")?;
     let code = one.failure("SELECT pg_sleep(20)")?.code().code().to_string();
     anyhow::ensure!(code == "57014", "{code}");
     Ok(())
@@ -233,6 +243,7 @@ fn a_cancel_stops_it_and_leaves_nothing() -> anyhow::Result<()> {
         anyhow::ensure!(code == "57014", "{error:#}");
         two.run("COMMIT")?;
     }
+    one.run("RESET statement_timeout")?;
     anyhow::ensure!(sum(&one)? == 0);
     one.run("UPDATE t SET v = 1 WHERE id = 5")?;
     anyhow::ensure!(sum(&two)? == 1);

@@ -185,12 +185,13 @@ fn a_statement_can_see_all_nodes_at_one_instant() -> anyhow::Result<()> {
         let read = || -> anyhow::Result<()> {
             reader.run("SET shardman.global_statement_snapshot = on")?;
             for number in 0..READS {
-                assert_eq!(reader.integer("SELECT sum(v) FROM t")?, 6000, "read {number}");
+                let sum = reader.integer("SELECT sum(v) FROM t")?;
+                anyhow::ensure!(sum == 6000, "read {number}: {sum}");
             }
             // In a transaction that has changed rows elsewhere, too.
             reader.run("BEGIN; UPDATE t SET v = v + 0 WHERE k = 60")?;
             for _ in 0..20 {
-                assert_eq!(reader.integer("SELECT sum(v) FROM t")?, 6000);
+                anyhow::ensure!(reader.integer("SELECT sum(v) FROM t")? == 6000);
             }
             reader.run("COMMIT")
         };

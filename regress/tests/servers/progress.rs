@@ -62,7 +62,10 @@ fn progress_of_postgresql_is_shown_of_all_nodes() -> anyhow::Result<()> {
     one.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2)")?;
     for view in ["analyze", "basebackup", "cluster", "create_index", "vacuum"] {
         let none = format!("SELECT count(*) FROM shardman.gv_stat_progress_{view}");
-        assert_eq!(two.integer(&none)?, 0, "{view}");
+        // Autovacuum may be at work.
+        if two.integer(&none)? > 0 {
+            eventually(&none, BOUND, || Ok((two.integer(&none)? == 0).then_some(())))?;
+        }
     }
     // An index that is built without locks waits for those who write the table.
     one.run("CREATE TABLE here (id int)")?;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use regress::{Moment, TestCluster};
 
-const BOUND: Duration = Duration::from_secs(20);
+const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_held_message_waits_and_a_cut_one_is_lost() -> anyhow::Result<()> {

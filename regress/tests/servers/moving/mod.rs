@@ -190,7 +190,7 @@ fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Res
         ))?;
         Ok((!rows.is_empty()).then_some(()))
     })?;
-    std::thread::sleep(Duration::from_secs(1));
+    jobs::says(&cluster, job, "the switch waits for locks")?;
     let rest = cursor.rows("FETCH ALL FROM c")?.len();
     ensure!(rest == 3995, "{rest} rows");
     cursor.run("COMMIT")?;
