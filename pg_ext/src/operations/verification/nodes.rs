@@ -49,7 +49,7 @@ pub enum Role {
 #[derive(Serialize, Deserialize)]
 pub enum Request {
     /// Runs a query and returns its rows.
-    RemoteQuery(Role, String),
+    Query(Role, String),
     /// Keeps a table's definition and partitions as they are until the transaction ends, and waits
     /// for the prepared transactions that have written it.
     Settle(TableId),
@@ -94,7 +94,7 @@ impl Nodes {
 
     /// Runs a query on a node, and then pauses in proportion to the time that it took.
     pub fn query(&self, node: NodeId, role: Role, statement: &str) -> Result<Vec<Row>, Report> {
-        self.paced(|| self.ask(node, &Request::RemoteQuery(role, statement.to_owned())))
+        self.paced(|| self.ask(node, &Request::Query(role, statement.to_owned())))
     }
 
     fn paced(&self, query: impl FnOnce() -> Result<Vec<Row>, Report>) -> Result<Vec<Row>, Report> {
@@ -174,7 +174,7 @@ fn verify_on_node(request: &str) -> String {
 
 fn answer(request: &Request) -> Result<Vec<Row>, Report> {
     match request {
-        Request::RemoteQuery(role, statement) => return query_here(*role, statement, false),
+        Request::Query(role, statement) => return query_here(*role, statement, false),
         Request::Settle(table) => settle_here(rel_of(*table)?)?,
         Request::AwaitReceivedBy(node) => {
             if !replicas::lagging_replica_nodes(&[*node])?.is_empty() {
