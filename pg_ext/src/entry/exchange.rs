@@ -43,28 +43,12 @@ pub unsafe extern "C-unwind" fn scattered_wrapper(call: pg_sys::FunctionCallInfo
     unsafe { node_statement::finish_scattering(call) }
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_exchanged_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    &V1
-}
-
 /// `shardman.exchanged(…)`: runs only where no plan node stands in its place.
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub unsafe extern "C-unwind" fn exchanged_wrapper(
-    _call: pg_sys::FunctionCallInfo,
-) -> pg_sys::Datum {
-    let refusal = || -> Result<pg_sys::Datum, Report> {
-        Err(Report::not_supported(
-            "cannot call exchanged() outside of a statement from another node",
-        )
-        .detail("Nodes call this function to run parts of a statement."))
-    };
-    // SAFETY: PostgreSQL calls it as a function; no destructor is live here.
-    unsafe { pg::callback(|| Ok(refusal()?)) }
+#[pg_extern(sql = false)]
+fn exchanged() {
+    Report::not_supported("cannot call exchanged() outside of a statement from another node")
+        .detail("Nodes call this function to run parts of a statement.")
+        .raise()
 }
 
 /// Names a new exchange.

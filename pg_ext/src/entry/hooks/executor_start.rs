@@ -7,7 +7,7 @@ use fdw::session;
 use pg::compat::raw;
 use pgrx::prelude::*;
 
-use super::{action_depth, leaving_delete, partition_check, sender_triggers};
+use super::{action_depth, guarded, leaving_delete, partition_check, sender_triggers};
 use crate::node::serving;
 use crate::rpc::{effective_user, forwarded_time};
 use crate::schema_change;
@@ -37,10 +37,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             pg::callback(|| Ok(effective_user::resume()?));
         }
         if forwarded_time::has_forwarded_start() {
-            pg::callback(|| {
-                forwarded_time::use_forwarded_start();
-                Ok(())
-            });
+            guarded(forwarded_time::use_forwarded_start);
         }
         if advisory::is_check_due() {
             pg::callback(|| Ok(advisory::check_locks()?));
@@ -88,10 +85,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             .or(taken);
         }
         if statement_snapshot::is_latest_wanted() {
-            pg::callback(|| {
-                statement_snapshot::take_latest(statement);
-                Ok(())
-            });
+            guarded(|| statement_snapshot::take_latest(statement));
         }
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::after_checks(statement)?));
@@ -106,19 +100,13 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             None => raw::standard_ExecutorStart(statement, flags),
         }
         if let Some(taken) = taken {
-            pg::callback(|| {
-                taken.after_start((*statement).estate);
-                Ok(())
-            });
+            guarded(|| taken.after_start((*statement).estate));
         }
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::after_start(statement)?));
         }
         if is_run && session::calls_functions((*statement).plannedstmt) {
-            pg::callback(|| {
-                session::share_snapshot_with_functions((*statement).estate);
-                Ok(())
-            });
+            guarded(|| session::share_snapshot_with_functions((*statement).estate));
         }
         if session::are_snapshots_wanted_first() {
             pg::callback(|| session::take_snapshots_first((*statement).estate));

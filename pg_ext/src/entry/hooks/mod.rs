@@ -54,3 +54,17 @@ pub fn install() {
 pub fn install_for_major_upgrade() {
     utility::install();
 }
+
+/// Runs a step of a hook that returns no error, under the guard of [`pg::callback`].
+///
+/// SAFETY: the caller is a frame without destructors, in which an error may be raised.
+#[allow(unsafe_code)]
+unsafe fn guarded(step: impl FnOnce()) {
+    // SAFETY: `step` moves into the guard, so this frame has no destructors either.
+    unsafe {
+        pg::callback(|| {
+            step();
+            Ok(())
+        })
+    }
+}

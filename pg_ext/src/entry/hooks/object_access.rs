@@ -5,10 +5,10 @@
 
 use std::ffi::{c_int, c_void};
 
-use pg::strings;
+use pg::{Report, strings};
 use pgrx::prelude::*;
 
-use super::users_functions;
+use super::{guarded, users_functions};
 use crate::catalog::{ActingAs, database};
 use crate::ddl;
 use crate::node::serving;
@@ -41,7 +41,8 @@ unsafe extern "C-unwind" fn object_access(
             previous(access, class, object, sub_object, argument);
         }
         if access == pg_sys::ObjectAccessType::OAT_NAMESPACE_SEARCH {
-            before_names();
+            // Searching a schema is the first thing that a session's statement does.
+            guarded(serving::wait_for_names);
         }
         if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE {
             if ActingAs::has_rights_of_extension() {
@@ -52,20 +53,19 @@ unsafe extern "C-unwind" fn object_access(
             }
         }
         if access == pg_sys::ObjectAccessType::OAT_POST_CREATE && class == LARGE_OBJECTS {
-            pg::callback(|| {
-                if database::in_cluster_database() {
-                    Ok(ddl::after_large_object(object)?)
-                } else {
-                    Ok(())
-                }
-            });
+            in_cluster(|| ddl::after_large_object(object));
         }
         if access == pg_sys::ObjectAccessType::OAT_DROP {
             let flags = (*argument.cast::<pg_sys::ObjectAccessDrop>()).dropflags;
             let is_internal = flags & pg_sys::PERFORM_DELETION_INTERNAL as c_int != 0;
-            on_drop(class, object, sub_object, is_internal);
+            in_cluster(|| ddl::before_drop(class, object, sub_object, is_internal));
             if class == pg_sys::ExtensionRelationId {
-                on_drop_of_extension(object);
+                pg::callback(|| {
+                    if strings::text_of(pg_sys::get_extension_name(object)) == "shardman" {
+                        sequence::restore_functions()?;
+                    }
+                    Ok(())
+                });
             }
         }
         let comes_or_goes = matches!(
@@ -73,49 +73,13 @@ unsafe extern "C-unwind" fn object_access(
             pg_sys::ObjectAccessType::OAT_POST_CREATE | pg_sys::ObjectAccessType::OAT_DROP
         );
         if comes_or_goes && class == pg_sys::RelationRelationId && sub_object > 0 {
-            pg::callback(|| {
-                if database::in_cluster_database() {
-                    ddl::check_field_change(object)?;
-                }
-                Ok(())
-            });
+            in_cluster(|| ddl::check_field_change(object));
         }
     }
 }
 
-/// Waits until this node may resolve names. Searching a schema is the first thing that a session's statement does.
-unsafe fn before_names() {
+/// Runs a guarded check, but only in the cluster's database. A frame without destructors.
+unsafe fn in_cluster(check: impl FnOnce() -> Result<(), Report>) {
     // SAFETY: no destructor is live here or in the caller.
-    unsafe {
-        pg::callback(|| {
-            serving::wait_for_names();
-            Ok(())
-        })
-    }
-}
-
-/// Checks an object that is about to be dropped. A frame without destructors.
-unsafe fn on_drop(class: pg_sys::Oid, object: pg_sys::Oid, column: c_int, is_internal: bool) {
-    // SAFETY: no destructor is live here or in the caller.
-    unsafe {
-        pg::callback(|| {
-            if database::in_cluster_database() {
-                ddl::before_drop(class, object, column, is_internal)?;
-            }
-            Ok(())
-        })
-    }
-}
-
-/// Restores PostgreSQL's sequence functions when shardman is dropped. A frame without destructors.
-unsafe fn on_drop_of_extension(extension: pg_sys::Oid) {
-    // SAFETY: no destructor is live here or in the caller, and the name is a C string or null.
-    unsafe {
-        pg::callback(|| {
-            if strings::text_of(pg_sys::get_extension_name(extension)) == "shardman" {
-                sequence::restore_functions()?;
-            }
-            Ok(())
-        })
-    }
+    unsafe { pg::callback(|| if database::in_cluster_database() { Ok(check()?) } else { Ok(()) }) }
 }

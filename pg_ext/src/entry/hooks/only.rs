@@ -9,7 +9,7 @@ use pg::compat::raw;
 use pg::lists::cells;
 use pgrx::prelude::*;
 
-use super::null_rows;
+use super::{guarded, null_rows};
 use crate::catalog::{database, registry};
 
 static mut PREVIOUS: pg_sys::get_relation_info_hook_type = None;
@@ -69,10 +69,7 @@ unsafe extern "C-unwind" fn describe_relation(
             return raw::get_relation_info(root, relid, true, rel);
         }
         if null_rows::has_composite_key(&*rel) {
-            pg::callback(|| {
-                null_rows::hide_tests(&*(*root).parse, &*entry);
-                Ok(())
-            });
+            guarded(|| null_rows::hide_tests(&*(*root).parse, &*entry));
         }
         if let Some(previous) = PREVIOUS {
             previous(root, relid, is_parent, rel);

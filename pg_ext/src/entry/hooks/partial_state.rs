@@ -116,24 +116,9 @@ fn no_aggregate() -> Report {
         .detail("The plan on this node has no aggregation that can return partial results.")
 }
 
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_partial_state_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
-
 /// `shardman.partial_state("any")`: runs only where it was not taken off.
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub unsafe extern "C-unwind" fn partial_state_wrapper(
-    _call: pg_sys::FunctionCallInfo,
-) -> pg_sys::Datum {
-    let refusal = || -> Result<pg_sys::Datum, Report> {
-        Err(Report::not_supported(
-            "cannot call partial_state() outside of a statement from another node",
-        ))
-    };
-    // SAFETY: PostgreSQL calls it as a function; no destructor is live here.
-    unsafe { pg::callback(|| Ok(refusal()?)) }
+#[pg_extern(sql = false)]
+fn partial_state() {
+    Report::not_supported("cannot call partial_state() outside of a statement from another node")
+        .raise()
 }

@@ -19,7 +19,7 @@ use pg::{Report, functions, plans};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{ctid, explain, merge, only, parallel, partial_state, partitionwise, steady};
+use super::{ctid, explain, guarded, merge, only, parallel, partial_state, partitionwise, steady};
 use crate::catalog::{database, registry};
 use crate::node::session_kind::is_node_session;
 use crate::node::{identity, serving};
@@ -107,10 +107,7 @@ unsafe extern "C-unwind" fn plan(
         }
         (*(*planned).planTree).total_cost /= planning.excess;
         if !(*planned).subplans.is_null() {
-            pg::callback(|| {
-                plans::inherit_init_plan_parameters(planned);
-                Ok(())
-            });
+            guarded(|| plans::inherit_init_plan_parameters(planned));
         }
         if planning.returns_states {
             pg::callback(|| Ok(partial_state::stop_before_final_functions(planned)?));
@@ -124,22 +121,13 @@ unsafe extern "C-unwind" fn plan(
             });
         }
         if readers.are_any() {
-            pg::callback(|| {
-                readers.note(planned);
-                Ok(())
-            });
+            guarded(|| readers.note(planned));
         }
         if planning.query != query {
-            pg::callback(|| {
-                node_statement::depend_on(planned, query);
-                Ok(())
-            });
+            guarded(|| node_statement::depend_on(planned, query));
         }
         if planning.combines {
-            pg::callback(|| {
-                node_statement::combine(planned);
-                Ok(())
-            });
+            guarded(|| node_statement::combine(planned));
         }
         if parallel::concerns(planned) {
             pg::callback(|| Ok(parallel::keep_in_leader(planned)?));

@@ -1,6 +1,6 @@
 //! Trigger functions see the user's table.
 //!
-//! A row trigger of a sharded table fires at a partition, whose name and OID mean nothing to who wrote the function.
+//! A row trigger of a sharded table fires at a partition, whose name and OID mean nothing to the function's author.
 //! PostgreSQL's hook around function calls puts ours between the two: there the partition's parent takes its place in
 //! the trigger data.
 //!
@@ -14,6 +14,7 @@ use pg::compat::raw;
 use pg::{Report, functions};
 use pgrx::pg_sys::{self, Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, TriggerData};
 
+use super::guarded;
 use crate::ddl;
 use crate::node::session_kind::is_node_session;
 use crate::rpc::forwarded_settings::use_clients_styles;
@@ -149,10 +150,7 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
             if is_node_session() { pg::callback(|| Ok(use_clients_styles()?)) } else { None };
         let result = handler(info);
         if let Some(level) = styles {
-            pg::callback(|| {
-                pg_sys::AtEOXact_GUC(true, level);
-                Ok(())
-            });
+            guarded(|| pg_sys::AtEOXact_GUC(true, level));
         }
         (*info).context = context;
         let row: pg_sys::HeapTuple = result.cast_mut_ptr();

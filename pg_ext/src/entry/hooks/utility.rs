@@ -9,7 +9,7 @@ use pg::compat::raw;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{changed_names, copy, truncate};
+use super::{changed_names, copy, guarded, truncate};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::ddl::{self, Finish, Reach, Received, Step};
 use crate::entry::utility;
@@ -120,16 +120,10 @@ unsafe extern "C-unwind" fn process_utility(
                 completion,
             );
             if let Some(snapshot) = snapshot {
-                pg::callback(|| {
-                    snapshot.end();
-                    Ok(())
-                });
+                guarded(|| snapshot.end());
             }
             if outdates_plans {
-                pg::callback(|| {
-                    changed_names::invalidate_plans();
-                    Ok(())
-                });
+                guarded(changed_names::invalidate_plans);
             }
             // COPY fires triggers by itself.
             if unique::has_pending_changes() {
@@ -148,7 +142,11 @@ unsafe extern "C-unwind" fn process_utility(
             (*completion).nprocessed = 0;
         }
         if !decision.finish.is_null() {
-            after(decision.finish);
+            // `before` has leaked both into a context that outlives the statement.
+            pg::callback(|| {
+                let _no_jit = JitDisabled::begin();
+                Ok((*decision.finish).run()?)
+            });
         }
         if !decision.later.is_null() {
             pg::callback(|| {
@@ -243,16 +241,5 @@ unsafe fn discards_all(statement: *const pg_sys::Node) -> bool {
     unsafe {
         (*statement).type_ == pg_sys::NodeTag::T_DiscardStmt
             && (*statement.cast::<pg_sys::DiscardStmt>()).target == pg_sys::DiscardMode::DISCARD_ALL
-    }
-}
-
-/// Runs the work that follows the statement. A frame without destructors.
-unsafe fn after(finish: *mut Finish) {
-    // SAFETY: `before` leaked it into a context that outlives the statement.
-    unsafe {
-        pg::callback(|| {
-            let _no_jit = JitDisabled::begin();
-            Ok((*finish).run()?)
-        })
     }
 }
