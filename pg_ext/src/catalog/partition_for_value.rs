@@ -54,7 +54,7 @@ unsafe fn partition_for_arguments(call: pg_sys::FunctionCallInfo) -> Result<pg_s
         let Some(table) = known.table_of(rel) else { return Ok(pg_sys::Datum::from(0)) };
         let printed = (1..count).map(|at| match arguments[at].isnull {
             true => Ok(None),
-            false => print(type_of_argument(call, at)?, arguments[at].value).map(Some),
+            false => Ok(Some(output_text(type_of_argument(call, at)?, arguments[at].value))),
         });
         let values = typed_arguments(table, &printed.collect::<Result<Vec<_>, Report>>()?)?;
         let bounds = bounds_of(table)?;
@@ -97,17 +97,17 @@ pub unsafe fn partition_of_key(
             ((*call).args.as_slice(at + 1)[at].value, type_of_argument(call, at)?);
         let is_row = pg_sys::type_is_rowtype(type_oid) && table.distribution_columns.len() > 1;
         match is_row {
-            false => vec![Some(print(type_oid, key)?)],
+            false => vec![Some(output_text(type_oid, key))],
             true => {
                 let header = pg_sys::pg_detoast_datum(key.cast_mut_ptr());
                 let field = |(at, column): (NonZeroUsize, &pg_sys::FormData_pg_attribute)| {
                     let mut is_null = false;
                     let at = at.get() as i16;
                     let value = pg_sys::GetAttributeByNum(header.cast(), at, &mut is_null);
-                    (!is_null).then(|| print(column.atttypid, value)).transpose()
+                    (!is_null).then(|| output_text(column.atttypid, value))
                 };
                 let row = PgHeapTuple::from_composite_datum(key);
-                row.attributes().map(field).collect::<Result<_, Report>>()?
+                row.attributes().map(field).collect()
             }
         }
     };
@@ -184,13 +184,13 @@ unsafe fn type_of_argument(
     }
 }
 
-/// A value as its type prints it: it is read as the column's type.
-unsafe fn print(type_oid: pg_sys::Oid, value: pg_sys::Datum) -> Result<String, Report> {
+/// A value as its type prints it under the session's settings.
+pub(super) unsafe fn output_text(type_oid: pg_sys::Oid, value: pg_sys::Datum) -> String {
     // SAFETY: `value` is a non-null value of `type_oid`, whose output function returns a C string.
     unsafe {
         let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
         pg_sys::getTypeOutputInfo(type_oid, &mut output, &mut is_varlena);
-        Ok(text_of(pg_sys::OidOutputFunctionCall(output, value)))
+        text_of(pg_sys::OidOutputFunctionCall(output, value))
     }
 }
 

@@ -16,6 +16,7 @@ use pgrx::prelude::*;
 use super::database::is_upgraded;
 use super::generated::run_generated;
 use super::own_work::OwnWork;
+use super::partition_for_value::output_text;
 use super::queries;
 use super::registry::registry;
 use super::user_switch::ActingAs;
@@ -197,12 +198,10 @@ pub struct RangeColumn {
 /// SAFETY: `value` is of type `kind`.
 #[allow(unsafe_code)]
 pub unsafe fn print(kind: pg_sys::Oid, value: pg_sys::Datum) -> String {
-    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-    // SAFETY: `value` is of type `kind`, whose output function returns a C string.
+    // SAFETY: `value` is of type `kind`.
     unsafe {
-        pg_sys::getTypeOutputInfo(kind, &mut output, &mut is_varlena);
         let modes = TransmissionModes::enter(None);
-        let printed = text_of(pg_sys::OidOutputFunctionCall(output, value));
+        let printed = output_text(kind, value);
         modes.leave();
         printed
     }

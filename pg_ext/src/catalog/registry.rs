@@ -12,6 +12,7 @@ use std::str::FromStr;
 use cluster::row_log::RowLogId;
 use cluster::sharding::{Bound, Layout};
 use cluster::{NodeId, SequenceId, SystemIdentifier, TableId, TokenId};
+use pg::rows::{FromRow, TextRow, parse_all};
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
@@ -336,7 +337,7 @@ unsafe extern "C-unwind" fn on_invalidation(_argument: pg_sys::Datum, rel: pg_sy
 /// The cluster as the catalogues of this node have it. Empty outside the
 /// cluster's database or before CREATE EXTENSION. Must run in a transaction.
 pub fn registry() -> Result<Rc<Registry>, Report> {
-    if let Some(loaded) = LOADED.with(|loaded| loaded.borrow().clone()) {
+    if let Some(loaded) = loaded_registry() {
         return Ok(loaded);
     }
     let Some(sources) = sources() else { return Ok(Rc::default()) };
@@ -382,24 +383,25 @@ fn sources() -> Option<[pg_sys::Oid; 4]> {
 fn load(sources: [pg_sys::Oid; 4]) -> Result<Registry, Report> {
     let [node, sharded_table, placement, replicated_table] = sources;
     let mut registry = Registry::default();
-    for row in read_latest(
-        sharded_table,
-        "SELECT table_id, rel, group_id, pg_catalog.array_to_json(distribution_columns),
+    for (table, rel, group, columns, options, bounds) in
+        read::<(_, _, _, String, String, Option<String>)>(
+            sharded_table,
+            "SELECT table_id, rel, group_id, pg_catalog.array_to_json(distribution_columns),
                 pg_catalog.array_to_json(leaf_options),
                 -- Release 0.1.0 lacks the column.
                 pg_catalog.to_jsonb(t) OPERATOR(pg_catalog.->>) 'bounds'
          FROM shardman.sharded_table AS t ORDER BY table_id",
-        &[],
-    )? {
+        )?
+    {
         let table = ShardedTable {
-            table_id: TableId(number(&row, 0)?),
-            rel: pg_sys::Oid::from(number::<u32>(&row, 1)?),
-            group_id: TableId(number(&row, 2)?),
-            distribution_columns: list(&row, 3)?,
-            leaf_options: list(&row, 4)?,
+            table_id: TableId(table),
+            rel,
+            group_id: TableId(group),
+            distribution_columns: list(&columns)?,
+            leaf_options: list(&options)?,
         };
-        if row[5].is_some() {
-            registry.bounds.insert(table.group_id, list(&row, 5)?);
+        if let Some(bounds) = bounds {
+            registry.bounds.insert(table.group_id, list(&bounds)?);
         }
         registry.by_rel.insert(table.rel, registry.tables.len());
         registry.by_id.insert(table.table_id, registry.tables.len());
@@ -411,54 +413,40 @@ fn load(sources: [pg_sys::Oid; 4]) -> Result<Registry, Report> {
     }
     // Release 0.1.0 lacks the table.
     if let Some(switched) = find_catalog(c"switched_table") {
-        for row in read_latest(switched, "TABLE shardman.switched_table", &[])? {
-            registry.switched.insert(number::<u32>(&row, 0)?.into(), number(&row, 1)?);
-        }
+        registry.switched = read(switched, "TABLE shardman.switched_table")?.into_iter().collect();
     }
     let moves = registry.moved.iter().map(|(_, by)| by);
     registry.last_move = moves.chain(registry.switched.values()).copied().max();
-    for row in read_latest(
-        replicated_table,
-        "SELECT table_id, rel, coalesce(log_id, 0), shape FROM shardman.replicated_table ORDER BY table_id",
-        &[],
-    )? {
-        let rel = pg_sys::Oid::from(number::<u32>(&row, 1)?);
-        let log = Some(RowLogId(number(&row, 2)?)).filter(|log| *log != RowLogId(0));
-        let shape = TokenId(number(&row, 3)?);
-        let table = ReplicatedTable { table_id: TableId(number(&row, 0)?), rel, log, shape };
+    let replicated =
+        "SELECT table_id, rel, coalesce(log_id, 0), shape FROM shardman.replicated_table";
+    for (table, rel, log, shape) in read(replicated_table, replicated)? {
+        let log = Some(RowLogId(log)).filter(|log| *log != RowLogId(0));
+        let table = ReplicatedTable { table_id: TableId(table), rel, log, shape: TokenId(shape) };
         registry.has_row_logs |= log.is_some();
         registry.replicated.insert(rel, table);
     }
-    for row in read_latest(
+    for (id, name, connstr, system, state, epoch) in read::<(_, _, _, i64, String, _)>(
         node,
         "SELECT n.id, n.name, n.connstr, n.system_identifier, n.state, e.epoch
          FROM shardman.node AS n, shardman.node_epoch AS e ORDER BY n.id",
-        &[],
     )? {
-        registry.epoch = number(&row, 5)?;
+        registry.epoch = epoch;
         registry.members.push(Member {
-            id: NodeId(number(&row, 0)?),
-            name: text(&row, 1).to_owned(),
-            connstr: text(&row, 2).to_owned(),
+            id: NodeId(id),
+            name,
+            connstr,
             // A bigint column: the same 64 bits.
-            system_identifier: SystemIdentifier(number::<i64>(&row, 3)? as u64),
-            is_active: text(&row, 4) == "active",
-            is_down: text(&row, 4) == "down",
-            is_witness: text(&row, 4) == "witness",
+            system_identifier: SystemIdentifier(system as u64),
+            is_active: state == "active",
+            is_down: state == "down",
+            is_witness: state == "witness",
         });
     }
-    for row in read_latest(
-        sharded_table,
-        "SELECT sequence_id, rel, first_value, block_size FROM shardman.managed_sequence",
-        &[],
-    )? {
-        let sequence = ManagedSequence {
-            id: SequenceId(number(&row, 0)?),
-            rel: pg_sys::Oid::from(number::<u32>(&row, 1)?),
-            first: number(&row, 2)?,
-            block_size: number(&row, 3)?,
-        };
-        registry.sequences.insert(sequence.rel, sequence);
+    let sequences =
+        "SELECT sequence_id, rel, first_value, block_size FROM shardman.managed_sequence";
+    for (id, rel, first, block_size) in read(sharded_table, sequences)? {
+        let sequence = ManagedSequence { id: SequenceId(id), rel, first, block_size };
+        registry.sequences.insert(rel, sequence);
     }
     Ok(registry)
 }
@@ -492,10 +480,10 @@ fn read_groups(
              GROUP BY group_id",
             &[new.into()],
         )?;
-        for row in rows {
-            let nodes = numbers(&row, 1)?.map(NodeId).collect();
-            let group = Group { nodes, moved_by: numbers(&row, 2)?.collect() };
-            groups.insert(TableId(number(&row, 0)?), Rc::new(group));
+        for (group, nodes, moved_by) in parse_all::<(_, String, Option<String>)>(&rows)? {
+            let nodes = numbers(&nodes)?.into_iter().map(NodeId).collect();
+            let moved_by = numbers(&moved_by.unwrap_or_default())?;
+            groups.insert(TableId(group), Rc::new(Group { nodes, moved_by }));
         }
     }
     let is_committed = WRITTEN_IN.get() != compat::local_transaction_id();
@@ -508,24 +496,16 @@ fn read_groups(
     Ok(groups)
 }
 
-type Row = [Option<String>];
-
-fn text(row: &Row, at: usize) -> &str {
-    row.get(at).and_then(Option::as_deref).unwrap_or_default()
+fn read<R: FromRow<TextRow>>(source: pg_sys::Oid, query: &'static str) -> Result<Vec<R>, Report> {
+    parse_all(&read_latest(source, query, &[])?)
 }
 
-fn number<N: FromStr>(row: &Row, at: usize) -> Result<N, Report> {
-    text(row, at).parse().map_err(|_| damaged(text(row, at)))
+fn numbers<N: FromStr>(text: &str) -> Result<Vec<N>, Report> {
+    text.split_ascii_whitespace().map(|word| word.parse().map_err(|_| damaged(word))).collect()
 }
 
-fn numbers<N: FromStr>(row: &Row, at: usize) -> Result<std::vec::IntoIter<N>, Report> {
-    let words = text(row, at).split_ascii_whitespace();
-    let numbers = words.map(|word| word.parse().map_err(|_| damaged(word)));
-    Ok(numbers.collect::<Result<Vec<_>, _>>()?.into_iter())
-}
-
-fn list<T: serde::de::DeserializeOwned>(row: &Row, at: usize) -> Result<Vec<T>, Report> {
-    serde_json::from_str(text(row, at)).map_err(|_| damaged(text(row, at)))
+fn list<T: serde::de::DeserializeOwned>(json: &str) -> Result<Vec<T>, Report> {
+    serde_json::from_str(json).map_err(|_| damaged(json))
 }
 
 fn damaged(value: &str) -> Report {

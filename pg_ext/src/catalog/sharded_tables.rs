@@ -68,7 +68,7 @@ pub fn register_table(definition: &TableDefinition, rel: pg_sys::Oid) -> Result<
          ON CONFLICT DO NOTHING",
         &group,
     )?;
-    invalidate()
+    note_changed_tables()
 }
 
 /// Records a replicated table that now exists as `rel` on this node.
@@ -88,7 +88,7 @@ pub fn register_replicated(
             log.map_or(0, |log| log.shape.0 as i64).into(),
         ],
     )?;
-    invalidate()
+    note_changed_tables()
 }
 
 /// Records that a change of the schema gives a table with a log another shape.
@@ -97,7 +97,7 @@ pub fn note_shape(table: TableId, shape: TokenId) -> Result<(), Report> {
         "UPDATE shardman.replicated_table SET shape = $2 WHERE table_id = $1",
         &[(table.0 as i64).into(), (shape.0 as i64).into()],
     )?;
-    invalidate()
+    note_changed_tables()
 }
 
 /// Removes a table, sharded or replicated, and its group's placement with the group's last table.
@@ -117,13 +117,16 @@ pub fn unregister_table(table: TableId) -> Result<(), Report> {
         &[(table.0 as i64).into()],
     )?;
     ranges::forget(table)?;
-    invalidate()
+    note_changed_tables()
 }
 
 /// Makes all backends read the catalogue of sharded tables again. To be called
 /// after writing it by other means than this module.
 pub fn note_changed_tables() -> Result<(), Report> {
-    invalidate()
+    super::note_written();
+    refresh_relation(super::catalog(TABLES_SIGNAL)?);
+    super::forget_registry();
+    Ok(())
 }
 
 /// Records in the shard map that a partition has moved to another node.
@@ -161,12 +164,5 @@ pub fn move_partition(relocation: &Relocation) -> Result<(), Report> {
 pub fn note_changed_placement() -> Result<(), Report> {
     let placement = super::catalog(MOVES_SIGNAL)?;
     syscache::invalidate_relation(placement);
-    invalidate()
-}
-
-fn invalidate() -> Result<(), Report> {
-    super::note_written();
-    refresh_relation(super::catalog(TABLES_SIGNAL)?);
-    super::forget_registry();
-    Ok(())
+    note_changed_tables()
 }
