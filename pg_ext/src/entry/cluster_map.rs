@@ -1,6 +1,5 @@
 //! What the wrapper asks of the cluster, answered from this node's catalogues.
 
-use std::ffi::CString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -13,6 +12,7 @@ use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey};
 use pg::{OrRaise, Report, syscache};
 use pgrx::prelude::*;
 
+use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, loaded_registry, ranges, registry, table_readers};
 use crate::ddl::check_missed_locks;
 use crate::ha::replicas;
@@ -65,7 +65,6 @@ impl ClusterMap for Catalogs {
         Ok(node)
     }
 
-    #[allow(unsafe_code)]
     fn family_of_leaf(&self, relid: pg_sys::Oid) -> Option<Family> {
         self.node_of_leaf(relid).ok()??;
         let name = syscache::relation_name(relid);
@@ -78,21 +77,13 @@ impl ClusterMap for Catalogs {
             let table_name = syscache::relation_name(table.rel);
             let number = PartitionNumber(u16::try_from(number).ok()?);
             let sibling = LeafName::new(leaf.table, &table_name, number);
-            let name = CString::new(sibling.as_str()).ok()?;
-            let schema = CString::new(LEAF_SCHEMA).ok()?;
-            // SAFETY: guarded lookups; both strings live during the calls.
-            let oid = unsafe {
-                let schema = pg_sys::get_namespace_oid(schema.as_ptr(), true);
-                pg_sys::get_relname_relid(name.as_ptr(), schema)
-            };
-            (oid != pg_sys::InvalidOid).then_some(oid)
+            find_by_name(LEAF_SCHEMA, sibling.as_str())
         });
         Some(Family { table: table.table_id.0, here })
     }
 
     fn colocation_group(&self, parent: pg_sys::Oid) -> Result<Option<TableId>, Report> {
-        let registry = registry()?;
-        Ok(registry.table_of(parent).map(|table| table.group_id))
+        Ok(registry()?.table_of(parent).map(|table| table.group_id))
     }
 
     fn looks_at_inserted_rows(&self) -> bool {
@@ -112,8 +103,7 @@ impl ClusterMap for Catalogs {
     }
 
     fn placement(&self, group: TableId) -> Result<Rc<[NodeId]>, Report> {
-        let registry = registry()?;
-        Ok(registry.nodes_by_remainder(group))
+        Ok(registry()?.nodes_by_remainder(group))
     }
 
     #[allow(unsafe_code)]
@@ -286,7 +276,7 @@ impl ClusterMap for Catalogs {
 
     fn greeting(&self, _node: NodeId) -> Option<String> {
         let (node, pid, start) =
-            (self.local_node()?, backend_slot::my_pid(), backend_slot::my_start());
+            (self.local_node()?, pg::session::process_id(), backend_slot::my_start());
         Some(match serving::all_have(LogVersion(2)) {
             true => format!("SET {SERVE} TO '{node}', '{pid}', '{start}'"),
             false => format!("SELECT shardman.serve({node}, {pid}, {start})"),
@@ -301,7 +291,7 @@ impl ClusterMap for Catalogs {
             identity.cluster_id,
             system_identifier.0 as i64,
             identity.node_id,
-            backend_slot::my_pid(),
+            pg::session::process_id(),
             backend_slot::my_start(),
         ))
     }

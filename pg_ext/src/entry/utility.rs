@@ -78,31 +78,23 @@ unsafe fn decide(
     let aborted = transaction::has_failed();
     // In an aborted block only ROLLBACK and the like get here, and catalogues
     // cannot be read.
-    if !aborted
-        && OwnWork::is_going_on()
-        // SAFETY: `pstmt` holds a valid utility statement.
-        && let Some(step) = unsafe { carry::as_on_coordinator(pstmt) }?
-    {
-        return Ok(step);
-    }
-    if !aborted
-        && OwnWork::is_going_on()
-        // SAFETY: `pstmt` holds a valid utility statement.
-        && let Some(step) = unsafe { relation_lists::shorten(pstmt) }?
-    {
-        return Ok(step);
-    }
     if aborted || OwnWork::is_going_on() {
         // SAFETY: `pstmt` holds a valid utility statement.
-        let ordinary = if aborted { None } else { unsafe { create_table::without_options(pstmt) } };
-        // SAFETY: `pstmt` holds a valid utility statement.
-        let finish = unsafe { CreatedLeaf::of((*pstmt).utilityStmt) }
-            .map(|leaf| Finish::local(move || leaf.finish()));
-        return Ok(match (ordinary, finish) {
-            (None, None) => Step::Pass,
-            (Some(statement), finish) => Step::Run { statement, finish },
-            (None, finish) => Step::Run { statement: std::ptr::null_mut(), finish },
-        });
+        unsafe {
+            if !aborted && let Some(step) = carry::as_on_coordinator(pstmt)? {
+                return Ok(step);
+            }
+            if !aborted && let Some(step) = relation_lists::shorten(pstmt)? {
+                return Ok(step);
+            }
+            let ordinary = if aborted { None } else { create_table::without_options(pstmt) };
+            let leaf = CreatedLeaf::of((*pstmt).utilityStmt);
+            return Ok(match (ordinary, leaf.map(|leaf| Finish::local(move || leaf.finish()))) {
+                (None, None) => Step::Pass,
+                (Some(statement), finish) => Step::Run { statement, finish },
+                (None, finish) => Step::Run { statement: std::ptr::null_mut(), finish },
+            });
+        }
     }
     // Checked in every database, because roles belong to the whole server.
     // SAFETY: `pstmt` holds a valid utility statement.
@@ -179,6 +171,11 @@ unsafe fn step_for(
         }
         let statement = (*pstmt).utilityStmt;
         let at_top = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+        // Propagates the statement unchanged, if it has to reach every node and `step` has not handled it.
+        let or_carry = |step| match step {
+            Step::Pass => carry::before(pstmt, query, context),
+            taken => Ok(taken),
+        };
         ranges::refuse_range_as_table(statement)?;
         typed_tables::refuse_cascade(statement)?;
         jobs::check(statement)?;
@@ -195,7 +192,7 @@ unsafe fn step_for(
             }
             NodeTag::T_CreateStmt => {
                 let step = create_table::before(pstmt, statement.cast())?;
-                let step = or_carry(step, pstmt, query, context)?;
+                let step = or_carry(step)?;
                 Ok(create_table::leave_out_options(pstmt, step))
             }
             NodeTag::T_AlterTableStmt if ranges::alter_partition(statement.cast())? => {
@@ -207,23 +204,17 @@ unsafe fn step_for(
             NodeTag::T_AlterTableStmt => {
                 alter_table::refuse_managed_partition(statement.cast())?;
                 match options::before(statement.cast())? {
-                    Step::Pass => {
-                        or_carry(storage::before(statement.cast())?, pstmt, query, context)
-                    }
+                    Step::Pass => or_carry(storage::before(statement.cast())?),
                     taken => Ok(taken),
                 }
             }
-            NodeTag::T_DropOwnedStmt => {
-                or_carry(drop::before_owned(statement.cast())?, pstmt, query, context)
-            }
-            NodeTag::T_IndexStmt => {
-                or_carry(create::before(statement.cast(), context)?, pstmt, query, context)
-            }
+            NodeTag::T_DropOwnedStmt => or_carry(drop::before_owned(statement.cast())?),
+            NodeTag::T_IndexStmt => or_carry(create::before(statement.cast(), context)?),
             NodeTag::T_DropStmt if own_extension::is_dropped(statement.cast()) => {
                 own_extension::before_drop()
             }
             NodeTag::T_DropStmt => match concurrently::before_drop(statement.cast(), context)? {
-                Step::Pass => or_carry(drop::before(statement.cast())?, pstmt, query, context),
+                Step::Pass => or_carry(drop::before(statement.cast())?),
                 taken => Ok(taken),
             },
             NodeTag::T_ReindexStmt => {
@@ -245,14 +236,11 @@ unsafe fn step_for(
                 }
                 taken => Ok(taken),
             },
-            NodeTag::T_CreateTableSpaceStmt => or_carry(
-                tablespace::before_create(statement.cast(), context)?,
-                pstmt,
-                query,
-                context,
-            ),
+            NodeTag::T_CreateTableSpaceStmt => {
+                or_carry(tablespace::before_create(statement.cast(), context)?)
+            }
             NodeTag::T_DropTableSpaceStmt => {
-                or_carry(tablespace::before_drop(statement.cast(), context)?, pstmt, query, context)
+                or_carry(tablespace::before_drop(statement.cast(), context)?)
             }
             // Each node has its own catalogue of the extension, and gets a new one by itself.
             NodeTag::T_AlterExtensionStmt
@@ -283,7 +271,7 @@ unsafe fn step_for(
             }
             NodeTag::T_CreateTableAsStmt => {
                 partition_guard::check(statement)?;
-                or_carry(distribute::before_table_as(pstmt)?, pstmt, query, context)
+                or_carry(distribute::before_table_as(pstmt)?)
             }
             NodeTag::T_CreateSeqStmt => {
                 sequences::before_create(statement.cast(), is_subcommand(context))
@@ -360,22 +348,6 @@ fn is_subcommand(context: pg_sys::ProcessUtilityContext::Type) -> bool {
     context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND
 }
 
-/// Propagates a statement unchanged, if it has to reach every node and `step` has not handled it.
-///
-/// SAFETY: `pstmt` is a valid utility statement of the NUL-terminated `query`.
-unsafe fn or_carry(
-    step: Step,
-    pstmt: *mut pg_sys::PlannedStmt,
-    query: *const std::ffi::c_char,
-    context: pg_sys::ProcessUtilityContext::Type,
-) -> Result<Step, Report> {
-    match step {
-        // SAFETY: `pstmt` is a valid utility statement, and `query` is its NUL-terminated text.
-        Step::Pass => unsafe { carry::before(pstmt, query, context) },
-        taken => Ok(taken),
-    }
-}
-
 /// `SET shardman.effective_user` and `SET shardman.apply` from another node.
 /// Anyone else gets PostgreSQL's own answer: there are no such settings.
 unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<Step, Report> {
@@ -418,7 +390,7 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
                         }
                         effective_user::keep_for_session(&value, settings)?;
                     } else {
-                        node_session::use_senders_search_path(&path.to_string_lossy())?;
+                        node_session::use_senders_search_path(&path);
                     }
                 }
             }

@@ -25,7 +25,7 @@ pub struct Address {
     pub tls: Options,
     /// Database.
     pub dbname: String,
-    /// Who logs in; the cluster has its own role and ignores it.
+    /// The user that logs in; the cluster has its own role and ignores it.
     pub user: Option<String>,
     /// The password of `user`.
     pub password: Option<String>,

@@ -86,64 +86,45 @@ impl BackendSlot {
 
 /// Records that this backend's transaction turns to a node. Called for each statement.
 pub fn coordinate(node: NodeId) {
-    let Some(place) = my_backend_slot() else { return };
+    let Some(slot) = my_backend_slot() else { return };
     let transaction = compat::local_transaction_id();
-    if place.transaction.load(Ordering::Relaxed) != transaction {
-        place.nodes.iter().for_each(|word| word.store(0, Ordering::Relaxed));
-        place.transaction.store(transaction, Ordering::Release);
+    if slot.transaction.load(Ordering::Relaxed) != transaction {
+        slot.nodes.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        slot.transaction.store(transaction, Ordering::Release);
     }
     let residue = residue(node);
-    place.nodes[residue as usize / 64].fetch_or(1 << (residue % 64), Ordering::Relaxed);
+    slot.nodes[residue as usize / 64].fetch_or(1 << (residue % 64), Ordering::Relaxed);
     error_context::listen();
 }
 
 /// Records for whom this session works.
 pub fn serve(coordinator: Coordinator) {
-    let Some(place) = my_backend_slot() else { return };
-    place.owner.store(0, Ordering::Release);
-    let (node, pid, started) = &place.coordinator;
+    let Some(slot) = my_backend_slot() else { return };
+    slot.owner.store(0, Ordering::Release);
+    let (node, pid, started) = &slot.coordinator;
     node.store(coordinator.node.0, Ordering::Relaxed);
     pid.store(coordinator.pid, Ordering::Relaxed);
     started.store(coordinator.started, Ordering::Relaxed);
-    place.owner.store(my_pid(), Ordering::Release);
+    slot.owner.store(session::process_id(), Ordering::Release);
 }
 
 /// The node that has opened the session of process `pid`, if one has.
-#[allow(unsafe_code)]
 pub fn served_node(pid: i32) -> Option<NodeId> {
-    // SAFETY: a guarded lookup, which gives null or a PGPROC in shared memory.
-    let number = unsafe {
-        let process = pg_sys::BackendPidGetProc(pid);
-        (!process.is_null()).then(|| compat::process_number(process))?
-    };
-    backend_slots().get(number)?.serves(pid).map(|coordinator| coordinator.node)
+    slot_of_pid(pid)?.serves(pid).map(|coordinator| coordinator.node)
 }
 
 /// How many sessions here work for the node that this one works for.
-#[allow(unsafe_code)]
 pub fn sessions_of_its_node() -> usize {
-    let node = |place: &BackendSlot, pid| place.serves(pid).map(|coordinator| coordinator.node);
-    let Some(own) = my_backend_slot().and_then(|place| node(place, my_pid())) else { return 0 };
-    let is_of_it = |at: &usize| {
-        // SAFETY: the first PGPROCs are the backends', as many as there are places; what is
-        // read of them may change any time.
-        let (number, pid) = unsafe {
-            let process = (*pg_sys::ProcGlobal).allProcs.add(*at);
-            (compat::process_number(process), (*process).pid)
-        };
-        backend_slots().get(number).and_then(|place| node(place, pid)) == Some(own)
+    let node = |slot: &BackendSlot, pid| slot.serves(pid).map(|coordinator| coordinator.node);
+    let Some(own) = my_backend_slot().and_then(|slot| node(slot, session::process_id())) else {
+        return 0;
     };
-    (0..backend_slots().len()).filter(is_of_it).count()
+    backends_with_slots().filter(|(pid, _, slot)| node(slot, *pid) == Some(own)).count()
 }
 
 /// Now, in microseconds of the Unix epoch.
 pub fn now() -> i64 {
     clock::timestamp() + EPOCH
-}
-
-/// This process's id.
-pub fn my_pid() -> i32 {
-    session::process_id()
 }
 
 /// When this process was started, in microseconds of the Unix epoch.
@@ -168,20 +149,45 @@ pub static BACKEND_SLOTS: Shared<BackendSlot> =
     // SAFETY: a slot consists of atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman backends", backends) };
 
-/// The places of all backends, in the order of their PGPROCs; none before the
+/// The slots of all backends, in the order of their PGPROCs; none before the
 /// server has started up.
 pub fn backend_slots() -> &'static [BackendSlot] {
     BACKEND_SLOTS.all()
 }
 
-/// This backend's place; `None` in processes that run no transactions.
+/// This backend's slot; `None` in processes that run no transactions.
 #[allow(unsafe_code)]
 pub fn my_backend_slot() -> Option<&'static BackendSlot> {
     // SAFETY: MyProc is null or this process's PGPROC.
-    unsafe {
-        let process = pg_sys::MyProc;
-        if process.is_null() { None } else { backend_slots().get(compat::process_number(process)) }
-    }
+    unsafe { slot_of(pg_sys::MyProc) }
+}
+
+/// The slot of the backend with this process id.
+#[allow(unsafe_code)]
+pub fn slot_of_pid(pid: i32) -> Option<&'static BackendSlot> {
+    // SAFETY: the lookup returns null or a PGPROC, which is never freed.
+    unsafe { slot_of(pg_sys::BackendPidGetProc(pid)) }
+}
+
+/// The slot of a process, if it is a backend.
+///
+/// # Safety
+/// `process` is null or a PGPROC in shared memory.
+#[allow(unsafe_code)]
+pub unsafe fn slot_of(process: *mut pg_sys::PGPROC) -> Option<&'static BackendSlot> {
+    // SAFETY: `process` is a PGPROC if it is not null.
+    backend_slots().get((!process.is_null()).then(|| unsafe { compat::process_number(process) })?)
+}
+
+/// The process id, PGPROC and slot of each backend, also of unused ones. Their contents may change at any time.
+#[allow(unsafe_code)]
+pub fn backends_with_slots()
+-> impl Iterator<Item = (i32, *mut pg_sys::PGPROC, &'static BackendSlot)> {
+    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed.
+    (0..backend_slots().len()).filter_map(|at| unsafe {
+        let process = (*pg_sys::ProcGlobal).allProcs.add(at);
+        Some(((*process).pid, process, slot_of(process)?))
+    })
 }
 
 /// MaxBackends is known by the time that memory is asked for.

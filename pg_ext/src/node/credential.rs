@@ -12,15 +12,15 @@ use cluster::Credential;
 use pg::lists::cells;
 use pg::strings::text_of;
 use pg::transaction::{in_transaction, is_in_progress};
-use pg::{Report, session};
+use pg::{Report, guc, session};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use raft::Request;
 
 use super::identity::{my_identity, my_identity_if_any};
-use super::log_client;
 use super::role::set_credential;
 use super::session_kind::NODE_ROLE;
+use super::{log_client, session_settings};
 use crate::catalog::ActingAs;
 use crate::catalog::own_work::OwnWork;
 
@@ -155,27 +155,9 @@ pub fn keep_secret() {
         (c"auto_explain.log_min_duration", c"-1"),
         (c"pgaudit.log", c"none"),
     ] {
-        set_if_defined(name, value);
-    }
-}
-
-#[allow(unsafe_code)]
-fn set_if_defined(name: &CStr, value: &CStr) {
-    // SAFETY: guarded calls with valid strings, which PostgreSQL copies. Only superusers may
-    // change these settings, and sessions between nodes are trusted like them.
-    unsafe {
-        if pg_sys::GetConfigOption(name.as_ptr(), true, false).is_null() {
-            return;
+        // Only superusers may change these settings, and node sessions are trusted like them.
+        if guc::read_setting(name).is_some() {
+            session_settings::set(name, Some(value));
         }
-        pg_sys::set_config_option(
-            name.as_ptr(),
-            value.as_ptr(),
-            pg_sys::GucContext::PGC_SUSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SET,
-            true,
-            0,
-            false,
-        );
     }
 }

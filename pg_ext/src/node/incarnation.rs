@@ -5,7 +5,7 @@
 //! which ones it has had. A restored copy of it does not know those that came after the copy was made.
 
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -131,7 +131,7 @@ unsafe extern "C-unwind" fn at_shmem_startup() {
     let _ = pg::quietly(|| {
         if let Err(error) = begin() {
             // The only consequence is that this incarnation's transactions are not rolled back automatically.
-            warning!("shardman: could not enter this start of the server in a file: {error}");
+            warning!("shardman: could not record this server's incarnation: {error}");
         }
         Ok(())
     });
@@ -161,16 +161,11 @@ fn record_incarnation(incarnation: u64) -> io::Result<()> {
 
 /// All recorded incarnations. Lines that a crash left incomplete are skipped.
 fn read_incarnations() -> io::Result<Vec<u64>> {
-    let mut text = String::new();
-    match File::open(folder().join(FILE)) {
-        Ok(mut file) => file.read_to_string(&mut text)?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return match DirBuilder::new().mode(0o700).create(folder()) {
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-                _ => Ok(Vec::new()),
-            };
-        }
-        Err(error) => return Err(error),
+    let Some(text) = read_if_present(folder().join(FILE))? else {
+        return match DirBuilder::new().mode(0o700).create(folder()) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => Ok(Vec::new()),
+        };
     };
     Ok(text.lines().filter_map(|line| line.parse().ok()).collect())
 }

@@ -18,6 +18,7 @@ pub mod role;
 pub mod secrets;
 pub mod serving;
 pub mod session_kind;
+pub mod session_settings;
 mod sizing;
 pub mod unconfirmed_commits;
 pub mod worker;

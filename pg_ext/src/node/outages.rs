@@ -12,7 +12,7 @@ use pg::shared_memory::Shared;
 
 /// The latest outage of one node. Only the metadata worker writes it.
 pub struct Latest {
-    /// Zero while the place is free.
+    /// Zero while the slot is free.
     node: AtomicU32,
     number: AtomicU32,
     phase: AtomicU32,
@@ -26,21 +26,21 @@ pub static OUTAGES: Shared<Latest> =
 
 /// The latest outage of a node. Reads only atomics, so a signal handler may call it.
 pub fn latest(node: NodeId) -> Outage {
-    let Some(place) = place_of(node) else { return Outage::NONE };
-    let phase = place.phase.load(Ordering::Acquire);
+    let Some(slot) = slot_of(node) else { return Outage::NONE };
+    let phase = slot.phase.load(Ordering::Acquire);
     let phase = [Phase::Down, Phase::FailingOver].into_iter().find(|it| *it as u32 == phase);
-    Outage { number: place.number.load(Ordering::Relaxed), phase: phase.unwrap_or(Phase::Over) }
+    Outage { number: slot.number.load(Ordering::Relaxed), phase: phase.unwrap_or(Phase::Over) }
 }
 
 /// The nodes that are down, each with the number of its outage.
 pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
-    let nodes = OUTAGES.all().iter().map(|place| NodeId(place.node.load(Ordering::Acquire)));
+    let nodes = OUTAGES.all().iter().map(|slot| NodeId(slot.node.load(Ordering::Acquire)));
     let outages = nodes.filter(|node| node.0 != 0).map(|node| (node, latest(node)));
     outages.filter(|(_, it)| it.phase != Phase::Over).map(|(node, it)| (node, it.number))
 }
 
-fn place_of(node: NodeId) -> Option<&'static Latest> {
-    OUTAGES.all().iter().find(|place| place.node.load(Ordering::Acquire) == node.0)
+fn slot_of(node: NodeId) -> Option<&'static Latest> {
+    OUTAGES.all().iter().find(|slot| slot.node.load(Ordering::Acquire) == node.0)
 }
 
 /// Records the outages that begin or end with a new state of the log.
@@ -58,13 +58,13 @@ pub fn note(metadata: &Metadata) {
 }
 
 fn record_phase(node: NodeId, phase: Phase) {
-    let number = |place: &Latest| place.number.load(Ordering::Relaxed);
-    let oldest = || OUTAGES.all().iter().min_by_key(|place| number(place));
-    let Some(place) = place_of(node).or_else(oldest) else { return };
+    let number = |slot: &Latest| slot.number.load(Ordering::Relaxed);
+    let oldest = || OUTAGES.all().iter().min_by_key(|slot| number(slot));
+    let Some(slot) = slot_of(node).or_else(oldest) else { return };
     if phase != Phase::Over {
         let newest = OUTAGES.all().iter().map(number).max().unwrap_or(0);
-        place.number.store(newest + 1, Ordering::Relaxed);
+        slot.number.store(newest + 1, Ordering::Relaxed);
     }
-    place.phase.store(phase as u32, Ordering::Release);
-    place.node.store(node.0, Ordering::Release);
+    slot.phase.store(phase as u32, Ordering::Release);
+    slot.node.store(node.0, Ordering::Release);
 }

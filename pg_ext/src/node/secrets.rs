@@ -8,6 +8,8 @@ use cluster::coming_from::servers::is_one;
 use cluster::without_passwords;
 use pgrx::pg_sys;
 
+use super::session_settings::set_local;
+
 static mut PREVIOUS: pg_sys::emit_log_hook_type = None;
 
 /// Installs the hook that removes passwords from reports. Called once, at load.
@@ -54,19 +56,9 @@ unsafe extern "C-unwind" fn clean(report: *mut pg_sys::ErrorData) {
 /// Called by a function that is given a password, whatever the statement looks like that calls it: from
 /// now on others see that without it, and errors are logged without the statement.
 pub fn hide_statement() {
-    // SAFETY: null or the text of the client's message; guarded calls with valid names. The
-    // transaction's end takes the setting back.
+    set_local(c"log_min_error_statement", c"panic");
+    // SAFETY: `debug_query_string` is null or the text of the client's message, and the activity is copied.
     unsafe {
-        pg_sys::set_config_option(
-            c"log_min_error_statement".as_ptr(),
-            c"panic".as_ptr(),
-            pg_sys::GucContext::PGC_SUSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_LOCAL,
-            true,
-            0,
-            false,
-        );
         if pg_sys::debug_query_string.is_null() {
             return;
         }

@@ -17,6 +17,7 @@ use std::cell::{Cell, RefCell};
 use std::ffi::c_void;
 
 use pg::Report;
+use pg::session::user_id;
 use pgrx::prelude::*;
 
 use super::forwarded_settings::{self, Setting};
@@ -57,14 +58,9 @@ pub fn init() {
 }
 
 /// Makes the user that was just put in force the session-level one, with these settings.
-#[allow(unsafe_code)]
 pub fn keep_for_session(user: &str, mut settings: Vec<Setting>) -> Result<(), Report> {
-    let mut context = 0;
-    let mut role = pg_sys::InvalidOid;
-    // SAFETY: reads two variables of the backend.
-    unsafe { pg_sys::GetUserIdAndSecContext(&mut role, &mut context) };
     NAME.set(user.to_owned());
-    STATE.set(State::Stays(role));
+    STATE.set(State::Stays(user_id()));
     IS_IN_FORCE.set(true);
     IS_STALE.set(false);
     begin_transaction();
@@ -105,10 +101,7 @@ pub fn is_lost() -> bool {
 fn put_in_force(role: pg_sys::Oid) -> Result<(), Report> {
     if IS_STALE.replace(false) {
         act_as(&NAME.with_borrow(String::clone))?;
-        let (mut role, mut context) = (pg_sys::InvalidOid, 0);
-        // SAFETY: reads two variables of the backend.
-        unsafe { pg_sys::GetUserIdAndSecContext(&mut role, &mut context) };
-        STATE.set(State::Stays(role));
+        STATE.set(State::Stays(user_id()));
     } else {
         // SAFETY: writes two variables of the backend; an abort brings back what
         // was there when the transaction began.

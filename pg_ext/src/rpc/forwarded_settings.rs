@@ -14,6 +14,8 @@ use pg::guc::set_setting;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 
+use crate::node::session_settings::set;
+
 /// Name and value.
 pub type Setting = (CString, CString);
 
@@ -38,6 +40,7 @@ pub fn put_in_force(settings: Vec<Setting>) -> Result<(), Report> {
     for (name, value) in settings.iter().filter(|(name, value)| !is_in_force(name, value)) {
         match unchecked.contains(&name.to_bytes()) {
             true => set_without_rights(name, value),
+            // The coordinator has checked the privilege to set it.
             false => set(name, Some(value)),
         }
     }
@@ -105,23 +108,6 @@ fn is_in_force(name: &CStr, value: &CStr) -> bool {
     unsafe {
         let present = pg_sys::GetConfigOption(name.as_ptr(), true, false);
         !present.is_null() && CStr::from_ptr(present) == value
-    }
-}
-
-/// Sets a setting, or resets it if there is no value. The coordinator has checked the privilege to set it.
-fn set(name: &CStr, value: Option<&CStr>) {
-    // SAFETY: `name` is a C string and `value` is one or null; PostgreSQL copies both.
-    unsafe {
-        pg_sys::set_config_option(
-            name.as_ptr(),
-            value.map_or(std::ptr::null(), CStr::as_ptr),
-            pg_sys::GucContext::PGC_SUSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SET,
-            true,
-            0,
-            false,
-        );
     }
 }
 

@@ -16,8 +16,8 @@ use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
 
 use super::effective_user;
-use crate::node::backend_slot;
 use crate::node::session_kind::{is_known_node_session, is_node_session};
+use crate::node::{backend_slot, session_settings};
 use crate::settings;
 use crate::timeouts::CLIENT_RECV_TIMEOUT;
 
@@ -139,25 +139,11 @@ pub fn begin_alone() {
 
 /// Sets `search_path` to the sender's.
 #[allow(unsafe_code)]
-pub fn use_senders_search_path(path: &str) -> Result<(), Report> {
-    let wanted = CString::new(path).unwrap_or_default();
-    // SAFETY: the setting's variable is a valid C string; strings are copied.
-    unsafe {
-        if CStr::from_ptr(pg_sys::namespace_search_path) == wanted.as_c_str() {
-            return Ok(());
-        }
-        pg_sys::set_config_option(
-            c"search_path".as_ptr(),
-            wanted.as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SET,
-            true,
-            0,
-            false,
-        );
+pub fn use_senders_search_path(path: &CStr) {
+    // SAFETY: the setting's variable is a valid C string.
+    if unsafe { CStr::from_ptr(pg_sys::namespace_search_path) } != path {
+        session_settings::set(c"search_path", Some(path));
     }
-    Ok(())
 }
 
 /// From now on, and until the transaction ends, statements run as this user:
@@ -186,11 +172,7 @@ pub fn maintain_as(user: &str) -> Result<(), Report> {
     act_as(user)?;
     // SAFETY: a read and a write of backend variables. No transaction may begin
     // in a security context.
-    unsafe {
-        let (mut role, mut context) = (pg_sys::InvalidOid, 0);
-        pg_sys::GetUserIdAndSecContext(&mut role, &mut context);
-        pg_sys::SetUserIdAndSecContext(role, 0);
-    }
+    unsafe { pg_sys::SetUserIdAndSecContext(pg_sys::GetUserId(), 0) };
     IS_MAINTAINING.set(true);
     Ok(())
 }

@@ -16,8 +16,12 @@ use crate::node::identity;
 
 /// All other nodes that are active.
 pub fn others() -> Result<Vec<NodeId>, Report> {
+    others_in(&*registry()?)
+}
+
+/// All other nodes that `registry` lists as active.
+pub fn others_in(registry: &Registry) -> Result<Vec<NodeId>, Report> {
     let me = identity::my_identity()?.node_id;
-    let registry = registry()?;
     let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
     Ok(others.map(|member| member.id).collect())
 }
@@ -51,7 +55,7 @@ pub fn no_such_node(node: NodeId) -> Report {
         format!("partitions on node {node} are lost"),
     )
     .detail("The node was removed from the cluster by force, with its rows.")
-    .hint("If the data directory of that node is left, its rows are there, in schema shardman_data. shardman.lost_parts lists the partitions; shardman.recreate_lost_partitions(table) makes them anew, empty.")
+    .hint("If the data directory of that node is left, its rows are there, in schema shardman_data. shardman.lost_parts lists the partitions; shardman.recreate_lost_partitions(table) recreates them without rows.")
 }
 
 /// An active node that a user names.

@@ -32,9 +32,9 @@ pub fn done_here() -> Result<DdlPosition, Report> {
 
 /// Records what has been applied in the running transaction.
 pub fn note_position(position: DdlPosition) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "UPDATE shardman.log_position SET applied_index = $1
-         WHERE queue OPERATOR(pg_catalog.=) 'ddl'",
+         WHERE queue = 'ddl'",
         &[(position.0 as i64).into()],
     )
 }
@@ -172,7 +172,7 @@ pub fn was_committed(token: TokenId) -> Result<bool, Report> {
 }
 
 fn mark_if_nobody_has(token: TokenId) -> Result<bool, Report> {
-    let inserted = queries::look_up::<bool>(
+    let inserted = queries::look_up_pinned::<bool>(
         "WITH inserted AS (
              INSERT INTO shardman.ddl_done VALUES ($1) ON CONFLICT DO NOTHING RETURNING 1)
          SELECT EXISTS (SELECT FROM inserted)",
@@ -182,8 +182,8 @@ fn mark_if_nobody_has(token: TokenId) -> Result<bool, Report> {
 }
 
 fn unmark(token: TokenId) -> Result<(), Report> {
-    queries::write(
-        "DELETE FROM shardman.ddl_done WHERE token OPERATOR(pg_catalog.=) $1",
+    queries::write_pinned(
+        "DELETE FROM shardman.ddl_done WHERE token = $1",
         &[(token.0 as i64).into()],
     )
 }

@@ -13,7 +13,6 @@ use pgrx::prelude::*;
 use super::unreachable::wait_until_down_or_back;
 use super::{applied, token, transaction};
 use crate::catalog::{Member, registry};
-use crate::node::identity;
 use crate::rpc::peers;
 
 /// Has every other participant carry out a command, and records it for the missing nodes. Runs `own_part` meanwhile.
@@ -70,7 +69,7 @@ pub fn send_to_present(command: &NodeCommand) -> Result<(), Report> {
 
 /// The other members, without those that are missing.
 pub fn present(missing: &[NodeId]) -> Result<Vec<NodeId>, Report> {
-    let mut present = others(registry()?.members())?;
+    let mut present = peers::others()?;
     present.retain(|node| !missing.contains(node));
     Ok(present)
 }
@@ -112,18 +111,12 @@ pub fn missing_members() -> Result<Vec<NodeId>, Report> {
         return Ok(missing);
     }
     let registry = registry()?;
-    let mut missing = session::unreachable(&others(registry.members())?)?;
+    let mut missing = session::unreachable(&peers::others_in(&registry)?)?;
     let down = registry.members().iter().filter(|member| member.is_down);
     missing.extend(down.map(|member| member.id));
     missing.sort_unstable();
     transaction::with(|change| change.missing = Some(missing.clone()));
     Ok(missing)
-}
-
-fn others(members: &[Member]) -> Result<Vec<NodeId>, Report> {
-    let me = identity::my_identity()?.node_id;
-    let active = members.iter().filter(|member| member.is_active && member.id != me);
-    Ok(active.map(|member| member.id).collect())
 }
 
 fn node_missing(member: Option<&Member>, node: NodeId) -> Report {

@@ -54,8 +54,8 @@ pub unsafe fn lock_of(statement: *mut pg_sys::Node, coverage: &Coverage) -> Opti
         .find(|lock| mode_of(*lock) <= mode)
 }
 
-/// Locks the parents of a sharded table everywhere; nothing for other tables, and for those who
-/// do not own it: PostgreSQL will refuse what they want, and they shall keep nobody waiting.
+/// Locks the parents of a sharded table everywhere; nothing for other tables, or if the user
+/// does not own the table: PostgreSQL will refuse the statement, which must not block others meanwhile.
 pub fn lock_on_all_nodes(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
     let Some(table) = registry()?.table_of(rel).map(|table| table.table_id) else { return Ok(()) };
     if !compat::owns_relation(rel) {

@@ -123,9 +123,9 @@ fn wait_for_grant(
 
 /// Publishes this backend's request in its slot. `since` is 0 once it holds the DDL lock.
 fn publish_request(request: u64, since: i64) {
-    if let Some(place) = my_backend_slot() {
-        place.ddl_since.store(since, Ordering::SeqCst);
-        place.ddl_request.store(request, Ordering::SeqCst);
+    if let Some(slot) = my_backend_slot() {
+        slot.ddl_since.store(since, Ordering::SeqCst);
+        slot.ddl_request.store(request, Ordering::SeqCst);
     }
 }
 
@@ -147,7 +147,7 @@ pub fn leave_wait_queue() {
 /// Whether a backend of this server still wants what it asked for. Also called
 /// from other threads than PostgreSQL's.
 pub fn is_wanted(request: u64) -> bool {
-    backend_slots().iter().any(|place| place.ddl_request.load(Ordering::SeqCst) == request)
+    backend_slots().iter().any(|slot| slot.ddl_request.load(Ordering::SeqCst) == request)
 }
 
 fn several_majors(refusal: &DdlRefusal) -> Report {

@@ -252,11 +252,9 @@ impl Probes {
     }
 
     fn probe(&mut self, member: &catalog::Member) -> Result<(), Report> {
-        let open = |member: &_| {
-            AutonomousConnection::open_member_session_within(member, JOB_PROBE_TIMEOUT)
-        };
+        let open = |member: &_| AutonomousConnection::to_member(member, JOB_PROBE_TIMEOUT);
         let session = self.sessions.get(member, open)?;
-        session.rows("SELECT 1").map(drop)
+        session.ask("SELECT 1").map(drop)
     }
 
     fn is_unreachable(&self, node: NodeId) -> bool {

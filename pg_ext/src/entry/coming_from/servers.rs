@@ -3,7 +3,6 @@
 use cluster::coming_from::servers::{Problem, Statement, read};
 use cluster::conninfo::quoted;
 use cluster::jobs::{JobId, JobStatus};
-use pg::rows::parse_all;
 use pg::session::{is_superuser, not_in_a_block};
 use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
@@ -53,7 +52,7 @@ fn run(text: &str) -> Result<Vec<Member>, Report> {
     match statement {
         Statement::Discover { server } => {
             let address = Address::parse(&server)?;
-            members_there(&mut AutonomousConnection::open(&address)?, &address)
+            members_there(&mut AutonomousConnection::as_user(&address, None)?, &address)
         }
         Statement::Join { server } => {
             not_in_a_block("JOIN CLUSTER")?;
@@ -86,10 +85,10 @@ fn members_there(
     there: &mut AutonomousConnection,
     address: &Address,
 ) -> Result<Vec<Member>, Report> {
-    let rows = there
-        .rows("SELECT id, name, connstr, state FROM shardman.node ORDER BY id")
-        .map_err(|report| without_extension(report, address))?;
-    parse_all(&rows)
+    there
+        .ask("SELECT id, name, connstr, state FROM shardman.node ORDER BY id")
+        .map_err(|report| without_extension(report, address))?
+        .all()
 }
 
 fn without_extension(report: Report, address: &Address) -> Report {
@@ -109,10 +108,10 @@ fn without_extension(report: Report, address: &Address) -> Report {
 #[allow(unsafe_code)]
 fn join(server: &str) -> Result<Vec<Member>, Report> {
     let address = Address::parse(server)?;
-    let mut there = AutonomousConnection::open(&address)?;
+    let mut there = AutonomousConnection::as_user(&address, None)?;
     let known = members_there(&mut there, &address)?;
     let identifier = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
-    if there.value(identifier)? == (identity::system_identifier().0 as i64).to_string() {
+    if there.ask(identifier)?.one::<i64>()? == identity::system_identifier().0 as i64 {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
             "a server cannot join itself",
@@ -123,26 +122,23 @@ fn join(server: &str) -> Result<Vec<Member>, Report> {
     if let Some(identity) = my_identity_if_any()? {
         return Err(membership::already_member(&identity));
     }
-    let reached = there.value("SELECT pg_catalog.host(pg_catalog.inet_client_addr())")?;
-    if reached.is_empty() {
+    let reached = there.ask("SELECT pg_catalog.host(pg_catalog.inet_client_addr())")?;
+    let Some(reached) = reached.optional()? else {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
             "the other server does not see at which address this one is reached",
         )
         .hint("Name it by a host instead of a socket's directory."));
-    }
+    };
     let present = match known.is_empty() {
         true => {
             let own = address.without_user();
-            there.value(&format!(
-                "SELECT shardman.create_cluster({})",
-                pgrx::spi::quote_literal(&own)
-            ))?;
+            there.call("create_cluster", &[&own])?;
             own
         }
-        false => there.value(
+        false => there.ask(
             "SELECT connstr FROM shardman.node WHERE id OPERATOR(pg_catalog.=) shardman.my_id()",
-        )?,
+        )?.one()?,
     };
     let own = Address {
         host: reached,
@@ -203,9 +199,10 @@ fn leave() -> Result<(), Report> {
 
 /// A server that was removed by force still has its partitions.
 fn drop_drained_tables() -> Result<(), Report> {
-    let has_partitions = Spi::get_one::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_class
-                        WHERE relnamespace OPERATOR(pg_catalog.=) 'shardman_data'::pg_catalog.regnamespace AND relispartition)",
+    let has_partitions = pg::query::get_one::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_class
+                        WHERE relnamespace = 'shardman_data'::regnamespace AND relispartition)",
+        &[],
     )?;
     if has_partitions == Some(false) {
         return membership::drop_managed_tables();

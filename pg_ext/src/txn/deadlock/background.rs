@@ -10,12 +10,13 @@ use pg::{Report, compat};
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
-use super::round::{Observers, Round};
+use super::round::Round;
 use super::victim::waiting_since;
 use crate::catalog;
-use crate::node::backend_slot::{self, BackendSlot, backend_slots};
+use crate::node::backend_slot::{self, backends_with_slots, slot_of};
 use crate::node::identity::my_identity_if_any;
 use crate::node::worker;
+use crate::rpc::observers::Observers;
 use crate::timeouts::{
     DEADLOCK_CONNECTION_IDLE_TIMEOUT, DEADLOCK_DDL_RECHECK_INTERVAL, DEADLOCK_MAX_RECHECK_INTERVAL,
     DEADLOCK_POLL_INTERVAL, DEADLOCK_RECHECK_INTERVAL,
@@ -99,53 +100,30 @@ fn deadlock_timeout() -> Duration {
 /// and takes no lock.
 #[allow(unsafe_code)]
 fn long_waits(timeout: Duration) -> Vec<(Wait, Duration)> {
-    let mut found = Vec::new();
-    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
-    unsafe {
-        let now = pg_sys::GetCurrentTimestamp() + EPOCH;
-        let processes = (*pg_sys::ProcGlobal).allProcs;
-        for at in 0..backend_slots().len() {
-            let process = processes.add(at);
-            if (*process).databaseId != pg_sys::MyDatabaseId {
-                continue;
-            }
-            let place = backend_slots().get(compat::process_number(process));
-            // What such a transaction holds and what it waits for are seldom on one server.
-            if let Some(since) =
-                place.and_then(BackendSlot::schema_since).filter(|since| *since != 0)
-            {
-                let waited = Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
-                if waited >= timeout {
-                    found.push((((*process).pid, since), waited));
-                }
-                continue;
-            }
-            if (*process).waitLock.is_null() {
-                continue;
-            }
-            let since = waiting_since(process);
-            // `waitStart` is still zero.
-            if since == EPOCH {
-                continue;
-            }
-            let waited = Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
-            if waited < timeout {
-                continue;
-            }
-            let leader = (*process).lockGroupLeader;
-            let worker_of = if leader.is_null() { process } else { leader };
-            let Some(place) = backend_slots().get(compat::process_number(worker_of)) else {
-                continue;
-            };
-            let transaction = compat::transaction_of(worker_of);
-            if place.serves((*worker_of).pid).is_some()
-                || !place.coordinates(transaction).is_empty()
-            {
-                found.push((((*process).pid, since), waited));
-            }
+    let now = backend_slot::now();
+    // SAFETY: PGPROCs are never freed, and stale values are harmless.
+    let waits = backends_with_slots().filter_map(|(pid, process, slot)| unsafe {
+        if (*process).databaseId != pg_sys::MyDatabaseId {
+            return None;
         }
-    }
-    found
+        // What a schema change holds and what it waits for are seldom on one server.
+        if let Some(since) = slot.schema_since().filter(|since| *since != 0) {
+            return Some((pid, since));
+        }
+        if (*process).waitLock.is_null() {
+            return None;
+        }
+        // `waitStart` is still zero at the beginning of a wait.
+        let since = Some(waiting_since(process)).filter(|since| *since != EPOCH)?;
+        let leader = (*process).lockGroupLeader;
+        let leader = if leader.is_null() { process } else { leader };
+        let slot = slot_of(leader)?;
+        let is_distributed = slot.serves((*leader).pid).is_some()
+            || !slot.coordinates(compat::transaction_of(leader)).is_empty();
+        is_distributed.then_some((pid, since))
+    });
+    let waited = |since: i64| Duration::from_micros(u64::try_from(now - since).unwrap_or(0));
+    waits.map(|wait| (wait, waited(wait.1))).filter(|(_, waited)| *waited >= timeout).collect()
 }
 
 /// Whether a wait is new or due for another search. If so, schedules the next search for each such wait.

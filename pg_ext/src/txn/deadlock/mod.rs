@@ -9,6 +9,5 @@ mod sql;
 mod victim;
 
 pub use background::register;
-pub use round::Observers;
 pub use sql::set_coordinator;
 pub use victim::{cancel_statement, has_asked_log, rewrite_cancel_error};

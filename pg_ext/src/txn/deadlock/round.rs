@@ -5,8 +5,7 @@ use cluster::deadlock::{Deadlock, NodeReport};
 use pg::Report;
 
 use super::victim;
-use crate::rpc::observers::Answers;
-pub use crate::rpc::observers::Observers;
+use crate::rpc::observers::{Answers, Observers};
 use crate::rpc::query::RemoteQuery;
 use crate::timeouts::STATUS_QUERY_TIMEOUT;
 

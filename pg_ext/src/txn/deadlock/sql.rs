@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::victim;
 use crate::catalog::registry;
-use crate::node::backend_slot::{self, backend_slots};
+use crate::node::backend_slot::{self, backends_with_slots};
 use crate::rpc::node_session::wait_in_recv;
 use crate::rpc::observers::Observers;
 use crate::timeouts::{ACTIVITY_REPORT_TIMEOUT, HEALTH_REPORT_TIMEOUT};
@@ -72,42 +72,30 @@ fn backend_places() -> TableIterator<
     ),
 > {
     let mut rows = Vec::new();
-    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
-    unsafe {
-        let processes = (*pg_sys::ProcGlobal).allProcs;
-        for at in 0..backend_slots().len() {
-            let process = processes.add(at);
-            let (pid, transaction) = ((*process).pid, compat::transaction_of(process));
-            let Some(place) = backend_slots().get(compat::process_number(process)) else {
-                continue;
-            };
-            if pid == 0 || transaction == 0 {
-                continue;
-            }
-            let nodes = place.coordinates(transaction).into_iter().map(|node| node as i32);
-            let serves = place.serves(pid);
-            rows.push((
-                pid,
-                nodes.collect(),
-                serves.map(|c| c.node.0 as i32),
-                serves.map(|c| c.pid),
-                serves.map(|c| c.started),
-            ));
+    for (pid, process, slot) in backends_with_slots() {
+        // SAFETY: a PGPROC is never freed, and a stale value is harmless.
+        let transaction = unsafe { compat::transaction_of(process) };
+        if pid == 0 || transaction == 0 {
+            continue;
         }
+        let nodes = slot.coordinates(transaction).into_iter().map(|node| node as i32);
+        let serves = slot.serves(pid);
+        rows.push((
+            pid,
+            nodes.collect(),
+            serves.map(|c| c.node.0 as i32),
+            serves.map(|c| c.pid),
+            serves.map(|c| c.started),
+        ));
     }
     TableIterator::new(rows)
 }
 
 /// Backends that wait for the DDL lock, and since when; 0 for the one that has it.
-#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn schema_waits() -> TableIterator<'static, (name!(pid, i32), name!(since, i64))> {
-    // SAFETY: the first PGPROCs are the backends', one for each slot, and are never freed; stale values are harmless.
-    let waits = (0..backend_slots().len()).filter_map(|at| unsafe {
-        let process = (*pg_sys::ProcGlobal).allProcs.add(at);
-        let since = backend_slots().get(compat::process_number(process))?.schema_since()?;
-        Some(((*process).pid, since))
-    });
+    let waits =
+        backends_with_slots().filter_map(|(pid, _, slot)| Some((pid, slot.schema_since()?)));
     TableIterator::new(waits.collect::<Vec<_>>())
 }
 
@@ -131,7 +119,7 @@ fn on_all_nodes(
             .hint("This function is internal. Use the views of schema shardman.")
             .raise()
     };
-    // The function runs with its owner's privileges: the outer user is who asks.
+    // The function runs with its owner's privileges: the caller is the outer user.
     // SAFETY: the functions take no pointers, and a transaction is running.
     let is_monitor = unsafe {
         pg_sys::has_privs_of_role(pg_sys::GetOuterUserId(), pg_sys::ROLE_PG_MONITOR.into())
@@ -199,23 +187,7 @@ impl Question {
     }
 }
 
-type Edge = (
-    name!(waiter, String),
-    name!(waiter_node, i32),
-    name!(waiter_pid, i32),
-    name!(blocker, String),
-    name!(blocker_node, i32),
-    name!(blocker_pid, i32),
-    name!(node, i32),
-    name!(pid, i32),
-    name!(holder, String),
-    name!(mode, String),
-    name!(object, String),
-    name!(relation, Option<String>),
-    name!(since, Option<TimestampWithTimeZone>),
-);
-
-/// Who waits for whom, over all nodes.
+/// The edges of the wait graph of all nodes.
 #[pg_extern(sql = false)]
 #[allow(clippy::type_complexity)]
 fn all_lock_waits() -> TableIterator<
@@ -239,7 +211,7 @@ fn all_lock_waits() -> TableIterator<
     let round = Observers::default().collect_waits().or_raise();
     round.errors.iter().for_each(|error| warning!("{error}"));
     let graph = WaitGraph::join(&round.reports);
-    let rows: Vec<Edge> = graph
+    let rows: Vec<_> = graph
         .edges()
         .iter()
         .map(|edge| {

@@ -11,7 +11,9 @@ use pg::clock::EPOCH;
 use pg::compat::{self, raw};
 use pgrx::prelude::*;
 
-use crate::node::backend_slot::{LONGEST_DETAIL, backend_slots, cut, my_backend_slot};
+use crate::node::backend_slot::{
+    LONGEST_DETAIL, backends_with_slots, cut, my_backend_slot, slot_of, slot_of_pid,
+};
 use crate::node::serving;
 use crate::txn::counters::note_deadlock;
 
@@ -34,13 +36,10 @@ pub fn end_wait(pid: i32, since: i64, detail: &str) -> bool {
         }
         let transaction = compat::transaction_of(process);
         // The leader of a parallel query stands for its workers' waits.
-        let processes = (*pg_sys::ProcGlobal).allProcs;
-        let mut others = (0..backend_slots().len()).map(|at| processes.add(at));
-        let waits_for_schema = backend_slots()
-            .get(compat::process_number(process))
-            .is_some_and(|place| place.schema_since() == Some(since));
+        let waits_for_schema =
+            slot_of(process).is_some_and(|slot| slot.schema_since() == Some(since));
         let still_waits = waits_for_schema
-            || others.any(|other| {
+            || backends_with_slots().any(|(_, other, _)| {
                 (other == process || (*other).lockGroupLeader == process)
                     && !(*other).waitLock.is_null()
                     && waiting_since(other) == since
@@ -60,16 +59,7 @@ pub fn cancel_statement(pid: i32, detail: &str) -> bool {
 
 /// Whether a process has appended changes to a log.
 pub fn has_asked_log(pid: i32) -> bool {
-    // SAFETY: the lookup returns null or a PGPROC, which is never freed.
-    unsafe {
-        let process = pg_sys::BackendPidGetProc(pid);
-        let place = if process.is_null() {
-            None
-        } else {
-            backend_slots().get(compat::process_number(process))
-        };
-        place.is_some_and(|place| place.asked_log.load(Ordering::Acquire) != 0)
-    }
+    slot_of_pid(pid).is_some_and(|slot| slot.asked_log.load(Ordering::Acquire) != 0)
 }
 
 /// Stores a verdict and cancels the statement.
@@ -82,10 +72,8 @@ unsafe fn cancel_with_verdict(process: *mut pg_sys::PGPROC, since: i64, detail: 
         if transaction == 0 {
             return false;
         }
-        let Some(place) = backend_slots().get(compat::process_number(process)) else {
-            return false;
-        };
-        let verdict = &place.verdict;
+        let Some(slot) = slot_of(process) else { return false };
+        let verdict = &slot.verdict;
         let state = verdict.state.load(Ordering::Acquire);
         let is_this = verdict.transaction.load(Ordering::Relaxed) == transaction
             && verdict.since.load(Ordering::Relaxed) == since;
@@ -169,8 +157,8 @@ pub unsafe fn rewrite_cancel_error() {
 
 /// Consumes the verdict on this backend's running transaction, if any. Returns whether it is about a deadlock.
 fn take_verdict(detail: &mut [u8; LONGEST_DETAIL + 1]) -> Option<bool> {
-    let place = my_backend_slot()?;
-    let verdict = &place.verdict;
+    let slot = my_backend_slot()?;
+    let verdict = &slot.verdict;
     if verdict.state.load(Ordering::Acquire) != GIVEN {
         return None;
     }

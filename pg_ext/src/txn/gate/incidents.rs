@@ -1,9 +1,10 @@
 //! Second phases that a backend left unfinished: no snapshot of the cluster is
 //! taken until recovery has carried them out.
 
-use pg::wait::WaitEvent;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
+
+use pg::wait::WaitEvent;
 
 use super::memory::gate;
 use crate::timeouts::SETTLEMENT_POLL_INTERVAL;

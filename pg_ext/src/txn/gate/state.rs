@@ -63,7 +63,7 @@ impl Gate {
             leases: [const { AtomicU64::new(0) }; CLOSERS],
             incident: AtomicU64::new(1),
             settled: AtomicU64::new(0),
-            in_doubt_checks: InDoubtChecks::new(),
+            in_doubt_checks: InDoubtChecks::default(),
             moved: UnsafeCell::new(pg_sys::ConditionVariable::default()),
         }
     }

@@ -8,7 +8,7 @@ use pg::rows::{parse_all, parse_first};
 use pg::{Report, clock, transaction};
 use pgrx::prelude::*;
 
-use crate::catalog::{queries, read_latest};
+use crate::catalog::queries;
 use crate::txn::gate;
 
 /// A prepared transaction that may have been decided long ago.
@@ -44,8 +44,9 @@ pub fn in_doubt_on(
     relations: &[pg_sys::Oid],
     snapshot_is_fixed: bool,
 ) -> Result<Vec<InDoubt>, Report> {
-    let Some(oldest) = oldest()? else { return Ok(Vec::new()) };
-    debug_assert!(oldest >= IN_DOUBT_AFTER);
+    if !is_any_in_doubt()? {
+        return Ok(Vec::new());
+    }
     prepared_on(relations, snapshot_is_fixed, IN_DOUBT_AFTER)
 }
 
@@ -90,10 +91,10 @@ pub fn is_any_prepared() -> Result<bool, Report> {
     Ok(!rows.is_empty())
 }
 
-/// The age of the oldest participant if it is in doubt. Otherwise schedules the next check.
-fn oldest() -> Result<Option<Duration>, Report> {
+/// Whether the oldest participant is in doubt. If not, schedules the next check.
+fn is_any_in_doubt() -> Result<bool, Report> {
     let began_at = clock::now();
-    let rows = read_latest(
+    let rows = queries::read_latest_uncached(
         pg_sys::RelationRelationId,
         "SELECT pg_catalog.max(pg_catalog.extract('epoch',
                     pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) prepared))
@@ -103,16 +104,12 @@ fn oldest() -> Result<Option<Duration>, Report> {
     )?;
     let seconds = parse_first::<Option<f64>>(&rows)?;
     let age = seconds.map(|s| Duration::try_from_secs_f64(s).unwrap_or_default());
-    match next_check_after(age) {
-        None => Ok(age),
-        Some(pause) => {
-            if let Some(checks) = gate::in_doubt_checks() {
-                let ended_at = clock::timestamp();
-                checks.last.fetch_max(ended_at, Ordering::Relaxed);
-                // A reader that sees the new `next` also sees the new `last`.
-                checks.next.store(began_at + pause.as_millis() as u64, Ordering::Release);
-            }
-            Ok(None)
-        }
+    let Some(pause) = next_check_after(age) else { return Ok(true) };
+    if let Some(checks) = gate::in_doubt_checks() {
+        let ended_at = clock::timestamp();
+        checks.last.fetch_max(ended_at, Ordering::Relaxed);
+        // A reader that sees the new `next` also sees the new `last`.
+        checks.next.store(began_at + pause.as_millis() as u64, Ordering::Release);
     }
+    Ok(false)
 }

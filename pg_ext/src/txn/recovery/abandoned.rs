@@ -35,22 +35,22 @@ impl Abandoned {
 /// A node that catches up is down, too, and takes locks for that. So sessions that have had a request
 /// during the outage are left alone.
 fn end_sessions_of(node: NodeId, since: i64) -> Result<(), Report> {
-    let silent = queries::look_up::<Vec<i32>>(
+    let silent = queries::look_up_pinned::<Vec<i32>>(
         "SELECT ARRAY(
-             SELECT pid FROM pg_catalog.pg_stat_activity
-             WHERE wait_event_type OPERATOR(pg_catalog.=) 'Client'
-               AND query_start OPERATOR(pg_catalog.<) (pg_catalog.timestamptz '2000-01-01 00:00+00'
-                       OPERATOR(pg_catalog.+) pg_catalog.make_interval(secs => $1))
-               AND pid OPERATOR(pg_catalog.=) ANY (
-                       SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids(w.pid)) FROM pg_catalog.pg_stat_activity AS w
-                       WHERE w.wait_event_type OPERATOR(pg_catalog.=) 'Lock'))",
+             SELECT pid FROM pg_stat_activity
+             WHERE wait_event_type = 'Client'
+               AND query_start < (timestamptz '2000-01-01 00:00+00'
+                       + make_interval(secs => $1))
+               AND pid = ANY (
+                       SELECT unnest(pg_blocking_pids(w.pid)) FROM pg_stat_activity AS w
+                       WHERE w.wait_event_type = 'Lock'))",
         &[(since as f64 / 1e6).into()],
     )?;
     for pid in silent.into_iter().flatten().filter(|pid| served_node(*pid) == Some(node)) {
         log!(
             "shardman: terminating process {pid}, which holds a lock for node {node} that is down"
         );
-        queries::write("SELECT pg_catalog.pg_terminate_backend($1)", &[pid.into()])?;
+        queries::write_pinned("SELECT pg_terminate_backend($1)", &[pid.into()])?;
     }
     Ok(())
 }

@@ -5,12 +5,12 @@ use std::panic::AssertUnwindSafe;
 use cluster::NodeId;
 use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::{Gid, Incarnation, TransactionName};
-use pg::Report;
 use pg::json::read_answer;
 use pg::rows::parse_all;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, catalog, read_latest};
+use crate::catalog::{ActingAs, catalog, queries};
 use crate::txn::sync_commit::wait;
 
 /// A row of `shardman.commit_decision`.
@@ -86,17 +86,20 @@ fn is_decided_by_row(gid: &Gid) -> bool {
 
 /// All decision rows that are committed now.
 pub fn decisions() -> Result<Vec<Decision>, Report> {
-    read_decisions("")
+    read_decisions("shardman", "")
 }
 
 /// The row of one transaction, if there is one.
 pub fn decision_of(transaction: TransactionName) -> Result<Option<Decision>, Report> {
     let TransactionName { coordinator, incarnation, xid } = transaction;
-    let found = read_decisions(&format!(
-        "WHERE coordinator OPERATOR(pg_catalog.=) {coordinator}
+    let found = read_decisions(
+        "shardman",
+        &format!(
+            "WHERE coordinator OPERATOR(pg_catalog.=) {coordinator}
            AND life OPERATOR(pg_catalog.=) {} AND xid OPERATOR(pg_catalog.=) {xid}",
-        incarnation.0
-    ))?;
+            incarnation.0
+        ),
+    )?;
     Ok(found.into_iter().next())
 }
 
@@ -110,15 +113,11 @@ pub fn replicated_decisions(coordinator: NodeId) -> Result<Vec<Decision>, Report
         pg_sys::InvalidateCatalogSnapshot();
     }
     let condition = format!("WHERE coordinator OPERATOR(pg_catalog.=) {coordinator}");
-    read_decisions_in(REPLICA_SCHEMA, &condition)
+    read_decisions(REPLICA_SCHEMA, &condition)
 }
 
-fn read_decisions(condition: &str) -> Result<Vec<Decision>, Report> {
-    read_decisions_in("shardman", condition)
-}
-
-fn read_decisions_in(schema: &str, condition: &str) -> Result<Vec<Decision>, Report> {
-    let rows = read_latest(
+fn read_decisions(schema: &str, condition: &str) -> Result<Vec<Decision>, Report> {
+    let rows = queries::read_latest_uncached(
         catalog(c"commit_decision")?,
         &format!(
             "SELECT coordinator, life, xid, pg_catalog.array_to_json(participants),
@@ -145,9 +144,9 @@ pub fn promise_abort(gid: &Gid) -> Result<(), Report> {
     let TransactionName { coordinator, incarnation, xid } = gid.transaction;
     let nodes: Vec<_> = gid.participants.iter().map(|node| node.0 as i32).collect();
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
+    query::update(
         "INSERT INTO shardman.commit_decision
-         VALUES ($1, $2, $3, $4, pg_catalog.pg_current_xact_id(), pg_catalog.now())
+         VALUES ($1, $2, $3, $4, pg_current_xact_id(), now())
          ON CONFLICT DO NOTHING",
         &[
             (coordinator.0 as i32).into(),
@@ -155,7 +154,7 @@ pub fn promise_abort(gid: &Gid) -> Result<(), Report> {
             (xid as i64).into(),
             nodes.into(),
         ],
-    )?)
+    )
 }
 
 /// Deletes decision rows. A promise stays while a transaction runs that was there when it was made: its PREPARE may

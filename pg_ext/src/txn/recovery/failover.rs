@@ -80,10 +80,10 @@ pub fn forget_overruled_decisions() -> Result<(), Report> {
     let (me, metadata) = (my_identity()?.node_id, local_metadata()?);
     let Some(outcome) = metadata.failover_outcome(me) else { return Ok(()) };
     // A server that was frozen may still have a commit under way, whose row is not visible yet.
-    let is_committing = queries::look_up::<bool>(
-        "SELECT true FROM pg_catalog.pg_locks
-         WHERE relation OPERATOR(pg_catalog.=) $1 AND mode OPERATOR(pg_catalog.=) 'RowExclusiveLock'
-           AND pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()",
+    let is_committing = queries::look_up_pinned::<bool>(
+        "SELECT true FROM pg_locks
+         WHERE relation = $1 AND mode = 'RowExclusiveLock'
+           AND pid <> pg_backend_pid()",
         &[catalog(c"commit_decision")?.into()],
     )?;
     if is_committing.is_some() {

@@ -2,11 +2,9 @@
 
 use cluster::NodeId;
 use cluster::txn::{Answer, Gid, Verdict, decide_without_coordinator, is_committed_nowhere};
-use pg::Report;
-use pgrx::prelude::*;
+use pg::{Report, query};
 
 use super::failover::decided_by_failover;
-use super::nodes::Prepared;
 use super::pass::Pass;
 use crate::catalog::ActingAs;
 use crate::node::incarnation::is_forgotten;
@@ -15,11 +13,7 @@ use crate::node::serving;
 /// Finishes the local parts whose outcome another participant knows, and records for `shardman.in_doubt` what is known
 /// of the rest.
 pub fn finish(pass: &mut Pass<'_>) -> Result<(), Report> {
-    let here = pass.me;
-    let (mine, others) =
-        std::mem::take(&mut pass.prepared).into_iter().partition(|found| found.node == here);
-    pass.prepared = others;
-    let mine: Vec<Prepared> = mine;
+    let mine: Vec<_> = pass.prepared.extract_if(.., |found| found.node == pass.me).collect();
     let mut notes = Vec::new();
     for found in mine.iter().filter(|found| found.is_old && found.gid.token.is_none()) {
         let coordinator = found.gid.transaction.coordinator;
@@ -104,18 +98,18 @@ fn write_notes(notes: &[(String, String)]) -> Result<(), Report> {
     let gids: Vec<_> = notes.iter().map(|(gid, _)| gid.as_str()).collect();
     let texts: Vec<_> = notes.iter().map(|(_, known)| known.as_str()).collect();
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run_with_args(
-        "DELETE FROM shardman.in_doubt_note WHERE gid OPERATOR(pg_catalog.<>) ALL ($1)",
+    query::update(
+        "DELETE FROM shardman.in_doubt_note WHERE gid <> ALL ($1)",
         &[gids.clone().into()],
     )?;
     if notes.is_empty() {
         return Ok(());
     }
-    Ok(Spi::run_with_args(
+    query::update(
         "INSERT INTO shardman.in_doubt_note AS n
-         SELECT * FROM ROWS FROM (pg_catalog.unnest($1::pg_catalog.text[]), pg_catalog.unnest($2::pg_catalog.text[])) AS w(gid, known)
+         SELECT * FROM ROWS FROM (unnest($1::text[]), unnest($2::text[])) AS w(gid, known)
          ON CONFLICT (gid) DO UPDATE SET known = excluded.known
-         WHERE n.known OPERATOR(pg_catalog.<>) excluded.known",
+         WHERE n.known <> excluded.known",
         &[gids.into(), texts.into()],
-    )?)
+    )
 }

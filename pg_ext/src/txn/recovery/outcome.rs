@@ -79,10 +79,10 @@ fn is_prepared_here(gid: &Gid) -> Result<bool, Report> {
         transaction.coordinator, transaction.incarnation.0, transaction.xid
     );
     let _acting = ActingAs::owner_of_the_catalogs();
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_prepared_xacts
-                        WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
-                          AND pg_catalog.starts_with(gid, $1))",
+    let found = pg::query::get_one::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_prepared_xacts
+                        WHERE database = current_database()
+                          AND starts_with(gid, $1))",
         &[prefix.into()],
     )?;
     Ok(found == Some(true))

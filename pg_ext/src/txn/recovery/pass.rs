@@ -140,9 +140,7 @@ impl Pass<'_> {
     /// Finishes the transactions that this node has coordinated.
     fn finish_own(&mut self) -> Result<(), Report> {
         let is_mine = |found: &Prepared| found.gid.transaction.coordinator == self.me;
-        let (mine, others) = std::mem::take(&mut self.prepared).into_iter().partition(is_mine);
-        self.prepared = others;
-        let mine: Vec<Prepared> = mine;
+        let mine: Vec<_> = self.prepared.extract_if(.., |found| is_mine(found)).collect();
         // The transaction's end is checked before its row: otherwise a commit in between would look like an abort.
         let mut outcomes = HashMap::new();
         for found in &mine {

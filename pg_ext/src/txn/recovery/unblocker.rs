@@ -87,7 +87,7 @@ impl Unblocker {
             }
             Eviction::Terminate => {
                 log!("shardman: terminating process {pid}, whose transaction blocks a failover");
-                queries::write("SELECT pg_catalog.pg_terminate_backend($1)", &[pid.into()])?;
+                queries::write_pinned("SELECT pg_terminate_backend($1)", &[pid.into()])?;
             }
         }
         Ok(())

@@ -7,7 +7,6 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use cluster::NodeId;
 use fdw::session::{Everywhere, StatementSnapshot, node_participants};
 use pg::Report;
 use pg::lists::oids;
@@ -16,8 +15,9 @@ use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::take::{Operation, at_one_instant, is_wanted};
-use crate::catalog::{Registry, registry};
+use crate::catalog::registry;
 use crate::node::identity;
+use crate::rpc::peers::others_in;
 use crate::settings;
 use crate::txn::statement_snapshot::renew_snapshot;
 
@@ -99,7 +99,7 @@ unsafe fn take_instant(
     }
     let Some(identity) = identity::my_identity_if_any()? else { return Ok(None) };
     let (me, registry) = (identity.node_id, registry()?);
-    let others: Vec<NodeId> = active_others(&registry, me).collect();
+    let others = others_in(&registry)?;
     if others.is_empty() || !tables.iter().any(|table| registry.table_of(*table).is_some()) {
         return Ok(None);
     }
@@ -135,9 +135,8 @@ pub unsafe fn before_waiting(statement: *mut pg_sys::QueryDesc) -> Result<Option
     let registry = registry()?;
     let groups = tables.iter().filter_map(|table| Some(registry.table_of(*table)?.group_id));
     let placements: Vec<_> = groups.filter_map(|group| registry.placement(group)).collect();
-    let nodes = active_others(&registry, identity::my_identity()?.node_id);
-    let nodes: Vec<_> =
-        nodes.filter(|node| placements.iter().any(|it| it.contains(node))).collect();
+    let mut nodes = others_in(&registry)?;
+    nodes.retain(|node| placements.iter().any(|it| it.contains(node)));
     if nodes.is_empty() {
         return Ok(None);
     }
@@ -160,8 +159,4 @@ unsafe fn partitioned_tables(statement: *mut pg_sys::QueryDesc) -> Vec<pg_sys::O
         };
         all.into_iter().filter(is_partitioned).collect()
     }
-}
-
-fn active_others(registry: &Registry, me: NodeId) -> impl Iterator<Item = NodeId> {
-    registry.members().iter().filter(move |it| it.is_active && it.id != me).map(|it| it.id)
 }

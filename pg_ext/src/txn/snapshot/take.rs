@@ -15,10 +15,11 @@ use pg::{Report, wait};
 use pgrx::prelude::*;
 
 use super::current::{Current, current, remember};
-use crate::catalog::{is_installed, registry};
+use crate::catalog::is_installed;
 use crate::node::identity;
 use crate::node::session_kind::is_node_session;
 use crate::rpc::node_session::GATE;
+use crate::rpc::peers;
 use crate::settings;
 use crate::txn::gate;
 
@@ -53,9 +54,7 @@ pub fn after_setting(is_import: bool, is_top: bool) -> Result<(), Report> {
     }
     let Some(identity) = identity::my_identity_if_any()? else { return Ok(()) };
     let me = identity.node_id;
-    let registry = registry()?;
-    let active = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    let others: Vec<NodeId> = active.map(|member| member.id).collect();
+    let others = peers::others()?;
     // Recorded first: the remote transactions begin while it is taken, and if that fails, the local one is over.
     remember(Current::Cluster(others.as_slice().into()));
     if others.is_empty() {

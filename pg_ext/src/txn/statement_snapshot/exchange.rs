@@ -36,19 +36,11 @@ pub unsafe fn take_latest(statement: *mut pg_sys::QueryDesc) {
     unsafe { exchange(statement, || pg_sys::GetLatestSnapshot()) };
 }
 
-/// Gives a statement a snapshot that was taken earlier; false if its own is in use elsewhere, too.
+/// Gives a statement another snapshot; false if its own is in use elsewhere, too.
 ///
 /// # Safety
-/// `statement` is about to be started, and `snapshot` is registered.
-pub unsafe fn exchange_snapshot(
-    statement: *mut pg_sys::QueryDesc,
-    snapshot: pg_sys::Snapshot,
-) -> bool {
-    // SAFETY: `statement` is about to be started, and `snapshot` is registered.
-    unsafe { exchange(statement, || snapshot) }
-}
-
-unsafe fn exchange(
+/// `statement` is about to be started, and `other` returns a valid snapshot.
+pub(super) unsafe fn exchange(
     statement: *mut pg_sys::QueryDesc,
     other: impl FnOnce() -> pg_sys::Snapshot,
 ) -> bool {

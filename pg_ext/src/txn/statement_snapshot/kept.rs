@@ -15,7 +15,7 @@ use pg::lists::cells;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::exchange::{exchange_snapshot, is_the_portals};
+use super::exchange::{exchange, is_the_portals};
 use crate::node::session_kind::is_node_session;
 
 struct Kept {
@@ -59,7 +59,7 @@ pub unsafe fn before_checks(statement: *mut pg_sys::QueryDesc) -> Result<(), Rep
         if let Some(snapshot) = kept_for(statement)
             && takes_kept(statement)
         {
-            exchange_snapshot(statement, snapshot);
+            exchange(statement, || snapshot);
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use cluster::NodeId;
 use cluster::metadata::LogVersion;
 use fdw::session::Everywhere;
-use pg::guc::set_setting;
+use pg::guc::with_settings;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
@@ -81,7 +81,6 @@ pub fn with_latest_rows(
 }
 
 /// Runs `work`, which sees all committed rows on this node and on the `others`.
-#[allow(unsafe_code)]
 pub fn with_latest_rows_on<R>(
     others: &[NodeId],
     work: impl FnOnce() -> Result<R, Report>,
@@ -105,14 +104,8 @@ pub fn with_latest_rows_on<R>(
     ask("on")?;
     let done = {
         let _here = LatestHere::begin();
-        // SAFETY: the level ends below, or with the savepoint or transaction that an error ends.
-        let level = unsafe { pg_sys::NewGUCNestLevel() };
         // Node statements may exchange rows through further sessions, which have the transaction's snapshot.
-        set_setting("shardman.enable_node_statements", "off")?;
-        let done = work()?;
-        // SAFETY: `level` is the nest level that this block has opened.
-        unsafe { pg_sys::AtEOXact_GUC(true, level) };
-        done
+        with_settings(&[("shardman.enable_node_statements", "off")], work)?
     };
     ask("off")?;
     Ok(done)

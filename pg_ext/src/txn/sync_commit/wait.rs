@@ -5,7 +5,7 @@
 //! for what concerns this node alone.
 
 use std::cell::Cell;
-use std::ffi::{CStr, c_void};
+use std::ffi::c_void;
 use std::time::{Duration, Instant};
 
 use cluster::standby_sync::is_ours;
@@ -14,6 +14,7 @@ use pgrx::prelude::*;
 
 use super::{catalog_locks, interrupts};
 use crate::node::serving;
+use crate::node::session_settings::set_local;
 use crate::node::unconfirmed_commits::standby_names;
 use crate::timeouts::{FOLLOWER_FLUSH_POLL_INTERVAL, FOLLOWER_FLUSH_TIMEOUT};
 
@@ -31,7 +32,7 @@ pub fn wait_for_standby() {
     WAITS.set(true);
     // SAFETY: only this process's main thread writes the state that is read.
     if unsafe { pg_sys::synchronous_commit } < REMOTE_FLUSH {
-        set_level(c"on");
+        set_local(c"synchronous_commit", c"on");
     }
 }
 
@@ -42,25 +43,7 @@ pub(super) fn is_wait_required() -> bool {
 
 /// Has the running transaction commit without waiting for followers.
 pub fn commit_locally() {
-    set_level(c"local");
-}
-
-/// Sets `synchronous_commit` until the transaction ends.
-#[allow(unsafe_code)]
-fn set_level(level: &CStr) {
-    // SAFETY: a valid value, which the transaction's end takes back.
-    unsafe {
-        pg_sys::set_config_option(
-            c"synchronous_commit".as_ptr(),
-            level.as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_LOCAL,
-            true,
-            0,
-            false,
-        );
-    }
+    set_local(c"synchronous_commit", c"local");
 }
 
 /// Whether commits may wait for followers that the supervisor manages. Where another tool manages standbys,
@@ -222,5 +205,5 @@ pub fn check_followers_flushed() -> Result<(), Report> {
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         "this node's standby does not have its last commits yet",
     )
-    .hint("shardman.standbys shows how it stands. This is tried again."))
+    .hint("Look at shardman.standbys. The operation is retried automatically."))
 }

@@ -4,11 +4,9 @@ use cluster::ddl::{CarriedStatement, NodeCommand};
 use cluster::ddl_log::{DDL_FORMAT, DdlCommand, DdlEntry, DdlPosition};
 use cluster::metadata::MetadataCommand;
 use cluster::{NodeId, TokenId};
-use pg::Report;
-use pg::json::to_json;
 use pg::transaction::in_transaction;
+use pg::{Report, query};
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::pass::propose;
 use super::prepared;
@@ -16,6 +14,8 @@ use crate::catalog::{ActingAs, Member};
 use crate::node::serving::{self, Serving};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::{APPLY, EFFECTIVE_USER};
+use crate::rpc::peers;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::applied;
 use crate::txn::sync_commit::wait;
 
@@ -41,27 +41,28 @@ pub fn run(
     }
     // A node that a change has left out must not serve the old schema while the change waits for a connection or a lock.
     let session = prepared::open(session, own).inspect_err(|_| serving::set(Serving::Behind))?;
-    let pin = apply(&NodeCommand::PinTime { now: entry.now })?;
+    let pin = peers::statement(&NodeCommand::PinTime { now: entry.now })?;
     let claim = format!("SELECT shardman.claim_schema_change({token}, {position})");
     // The claim waits for the coordinator's transaction, if that is still running on this node.
-    if session.rows(&format!("BEGIN; {pin}; {claim}"))? == [[Some("t".to_owned())]] {
+    if session.ask(format!("BEGIN; {pin}; {claim}").as_str())?.one()? {
         serving::set(Serving::Behind);
         for step in &entry.steps {
-            let (user, path) = (quote_literal(&step.user), quote_literal(&step.search_path));
-            session.rows(&format!("SET {EFFECTIVE_USER} TO {user}, {path}"))?;
+            let set_user = format!("SET {EFFECTIVE_USER} TO $1, $2");
+            session.ask(RemoteQuery::new(&set_user, &[&step.user, &step.search_path]))?;
+            let apply = RemoteQuery::new(&format!("SET {APPLY} TO $1"), &[&step.command]).text();
             match serde_json::from_str(&step.command) {
                 Ok(NodeCommand::Carry(carried)) if carried.table.is_none() => {
-                    run_or_skip(session, &apply_text(&step.command), &carried)?;
+                    run_or_skip(session, &apply, &carried)?;
                 }
                 Ok(NodeCommand::Provide { objects, .. }) => {
                     let decided = NodeCommand::Provide { objects, is_decided: true };
-                    session.rows(&apply(&decided)?)?;
+                    session.ask(peers::statement(&decided)?.as_str())?;
                 }
-                _ => drop(session.rows(&apply_text(&step.command))?),
+                _ => drop(session.ask(apply.as_str())?),
             }
         }
     }
-    session.rows("COMMIT").map(drop)
+    session.ask("COMMIT").map(drop)
 }
 
 /// Runs a change of an unmanaged object, or skips it if this node lacks the object.
@@ -70,27 +71,19 @@ fn run_or_skip(
     sql: &str,
     carried: &CarriedStatement,
 ) -> Result<(), Report> {
-    session.rows("SAVEPOINT step")?;
-    let Err(report) = session.rows(sql) else {
-        return session.rows("RELEASE SAVEPOINT step").map(drop);
+    session.ask("SAVEPOINT step")?;
+    let Err(report) = session.ask(sql) else {
+        return session.ask("RELEASE SAVEPOINT step").map(drop);
     };
     if !carried.may_be_left_out(pg::SqlState::from_packed(report.code as i32).as_str()) {
         return Err(report);
     }
-    session.rows("ROLLBACK TO SAVEPOINT step")?;
+    session.ask("ROLLBACK TO SAVEPOINT step")?;
     let (message, statement) = (&report.message, &carried.statement);
     warning!(
         "shardman: a change that was made while this node was away is left out here: {message}: {statement}"
     );
     Ok(())
-}
-
-fn apply(command: &NodeCommand) -> Result<String, Report> {
-    Ok(apply_text(&to_json(command)?))
-}
-
-fn apply_text(command: &str) -> String {
-    format!("SET {APPLY} TO {}", quote_literal(command))
 }
 
 fn check(entry: &DdlEntry) -> Result<(), Report> {
@@ -127,12 +120,12 @@ pub fn record_failure(position: DdlPosition, report: &Report) -> Result<(), Repo
         Some(detail) => format!("{}: {detail}", report.message),
         None => report.message.clone(),
     };
-    Ok(Spi::run_with_args(
-        "INSERT INTO shardman.ddl_failure VALUES ($1, pg_catalog.now(), $2)
+    query::update(
+        "INSERT INTO shardman.ddl_failure VALUES ($1, now(), $2)
          ON CONFLICT (log_position) DO UPDATE
              SET failed_at = excluded.failed_at, message = excluded.message",
         &[(position.0 as i64).into(), message.into()],
-    )?)
+    )
 }
 
 /// Clears the recorded failure.

@@ -9,12 +9,12 @@ use pg::Report;
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 use raft::{Request, Response};
 
 use crate::catalog::{Member, queries};
 use crate::node::{log_client, worker};
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::token::unexpected;
 use crate::timeouts::{
     DDL_PART_BUSY_TIMEOUT, DDL_PART_GRACE_PERIOD, DDL_PART_POLL_INTERVAL, DDL_PART_RETRY_INTERVAL,
@@ -72,7 +72,7 @@ fn finish(
     verb: &str,
     gid: &str,
 ) -> Result<(), Report> {
-    let (begun, command) = (Instant::now(), format!("{verb} PREPARED {}", quote_literal(gid)));
+    let (begun, command) = (Instant::now(), format!("{verb} PREPARED $1"));
     while begun.elapsed() < DDL_PART_GRACE_PERIOD {
         if !is_prepared(gid)? {
             return Ok(());
@@ -82,7 +82,7 @@ fn finish(
         }
     }
     loop {
-        match open(session, own)?.rows(&command) {
+        match open(session, own)?.ask(RemoteQuery::new(&command, &[&gid])) {
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT => {
                 return Ok(());
             }
@@ -116,10 +116,9 @@ pub fn open<'a>(
     session: &'a mut Option<AutonomousConnection>,
     own: &Member,
 ) -> Result<&'a mut AutonomousConnection, Report> {
-    let kept = session.take();
-    let kept = match kept {
+    let kept = match session.take() {
         Some(kept) => kept,
-        None => AutonomousConnection::open_member_session(own)?,
+        None => AutonomousConnection::to_member(own, None)?,
     };
     Ok(session.insert(kept))
 }

@@ -9,7 +9,7 @@ use pg::rows::parse_all;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 
-use crate::catalog::{Member, catalog, read_latest, registry};
+use crate::catalog::{Member, catalog, queries, registry};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::timeouts::SHARD_MAP_CHECK_TIMEOUT;
 
@@ -21,15 +21,14 @@ pub fn compare(own: &Member) -> Result<(), Report> {
     let (other, here) = in_transaction(|| {
         let registry = registry()?;
         let mut others = registry.members().iter().filter(|it| it.is_active && it.id != own.id);
-        let here = read_latest(catalog(c"placement")?, PLACEMENTS)?;
+        let here = queries::read_latest_uncached(catalog(c"placement")?, PLACEMENTS)?;
         Ok((others.next().cloned(), here))
     })?;
     let Some(other) = other else { return Ok(()) };
-    let there = AutonomousConnection::open_member_session_within(&other, SHARD_MAP_CHECK_TIMEOUT)?
+    let there = AutonomousConnection::to_member(&other, SHARD_MAP_CHECK_TIMEOUT)?
         .if_recognised(&other)?
-        .rows(PLACEMENTS)?;
-    let set = |rows| parse_all::<String>(rows).map(BTreeSet::from_iter);
-    let (here, there) = (set(&here)?, set(&there)?);
+        .ask(PLACEMENTS)?;
+    let [here, there] = [parse_all::<String>(&here)?, there.all()?].map(BTreeSet::from_iter);
     let differing = here.symmetric_difference(&there).count();
     if differing == 0 {
         return Ok(());

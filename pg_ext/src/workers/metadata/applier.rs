@@ -123,9 +123,9 @@ fn write_members(Written { nodes, epoch, .. }: &Written) -> Result<bool, Report>
 }
 
 fn record_position(index: LogIndex) -> Result<(), Report> {
-    queries::write(
+    queries::write_pinned(
         "UPDATE shardman.log_position SET applied_index = $1
-         WHERE queue OPERATOR(pg_catalog.=) 'nodes'",
+         WHERE queue = 'nodes'",
         &[(index.0 as i64).into()],
     )
 }

@@ -47,6 +47,6 @@ pub fn report_shutdown() {
     let answer = Client::connect(&folder(), SHUTDOWN_REPORT_TIMEOUT)
         .and_then(|mut client| client.call(&Request::Propose(command)));
     if !matches!(answer, Ok(Ok(_))) {
-        log!("shardman: the metadata log was not told that this server stops in order");
+        log!("shardman: could not report this server's shutdown to the metadata log");
     }
 }
