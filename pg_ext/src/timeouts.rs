@@ -102,8 +102,6 @@ pub const JOB_MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 pub const TASK_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the checks whether a terminated session has released its replication slot.
 pub const SLOT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest single sleep of a throttled transfer, and so the longest delay of a cancel.
-pub const TRANSFER_MAX_THROTTLE_DELAY: Duration = Duration::from_millis(1000);
 /// How long a promotion waits for the terminated replica worker to release its journal.
 pub const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of a promotion's attempts to open a journal that is in use.
@@ -156,6 +154,8 @@ pub const STANDBY_PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(250)
 pub const STANDBY_PROMOTION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting to a server, and for its answers, in the SQL functions that manage standbys.
 pub const STANDBY_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval of a switchover's checks whether the standby has received the primary's last WAL.
+pub const SWITCHOVER_WAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a switchover waits for the standby to receive the primary's last WAL.
 pub const SWITCHOVER_WAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the primary stays fenced for a switchover, unless the fence is lifted.

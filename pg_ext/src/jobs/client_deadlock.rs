@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use super::order::{moves_of, older_job};
 use crate::catalog::{queries, registry};
 use crate::node::identity::my_identity;
+use crate::rpc::query::RemoteQuery;
 use crate::timeouts::JOB_DEADLOCK_CHECK_INTERVAL;
 
 /// The types of this transaction's own locks for which others wait: `virtualxid` for concurrent index
@@ -56,9 +57,9 @@ impl Holdings {
         if has_id || changes_tables {
             written_on.push(me);
         }
-        let rels = queries::look_up::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(relation) FROM pg_catalog.pg_locks
-             WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND relation IS NOT NULL",
+        let rels = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+            "SELECT array_agg(relation) FROM pg_locks
+             WHERE pid = pg_backend_pid() AND relation IS NOT NULL",
             &[],
         )?;
         let registry = registry()?;
@@ -140,11 +141,10 @@ impl Holdings {
 
 /// Whether this transaction has locked a table for writing. Temporary tables do not count: nobody else can index them.
 fn changes_tables() -> Result<bool, Report> {
-    let found = queries::look_up::<bool>(
-        "SELECT true FROM pg_catalog.pg_locks AS l JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) l.relation
-         WHERE l.pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()
-           AND l.mode OPERATOR(pg_catalog.=) 'RowExclusiveLock'
-           AND c.relkind OPERATOR(pg_catalog.=) 'r' AND c.relpersistence OPERATOR(pg_catalog.<>) 't'",
+    let found = queries::look_up_pinned::<bool>(
+        "SELECT true FROM pg_locks AS l JOIN pg_class AS c ON c.oid = l.relation
+         WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock'
+           AND c.relkind = 'r' AND c.relpersistence <> 't'",
         &[],
     )?;
     Ok(found.is_some())
@@ -153,10 +153,7 @@ fn changes_tables() -> Result<bool, Report> {
 fn awaited_on(node: NodeId, me: NodeId) -> Result<String, Report> {
     let found = match node == me {
         true => queries::look_up::<String>(AWAITED, &[])?,
-        false => {
-            let rows = session::for_node(node)?.query(AWAITED, &[])?;
-            rows.into_iter().flatten().flatten().next()
-        }
+        false => RemoteQuery::from(AWAITED).ask(node)?.optional()?,
     };
     Ok(found.unwrap_or_default())
 }

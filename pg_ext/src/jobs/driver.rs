@@ -41,15 +41,10 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
             false => kind.step(&mut driving),
         });
         match done {
-            Ok(Next::Again) => {
-                pause = JOB_RETRY_INTERVAL;
-                continue;
-            }
+            Ok(Next::Again) => pause = JOB_RETRY_INTERVAL,
             Ok(Next::Finished(left_out)) => {
-                return driving.propose(|job| {
-                    let (job, at) = (job.id, log::now());
-                    JobCommand::Finish { job, attempt, left_out: left_out.clone(), at }
-                });
+                let at = log::now();
+                return driving.propose(JobCommand::Finish { job: id, attempt, left_out, at });
             }
             Err(report) => {
                 let message = errors::line(&report);
@@ -67,11 +62,7 @@ pub fn drive(id: JobId, attempt: u64, kind_of: KindOf) -> Result<(), Report> {
                     wait::pause(WaitEvent::Job, pause);
                     pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
                 } else {
-                    driving.propose(|job| JobCommand::Fail {
-                        job: job.id,
-                        attempt,
-                        message: message.clone(),
-                    })?;
+                    driving.propose(JobCommand::Fail { job: id, attempt, message })?;
                     pause = JOB_RETRY_INTERVAL;
                 }
             }
@@ -100,8 +91,7 @@ impl JobDriver {
 
     /// Reads the metadata again. Returns false if the job has ended or has another driver.
     fn refresh(&mut self, beyond: LogIndex, timeout: Duration) -> Result<bool, Report> {
-        let (index, metadata) = ask_log(beyond, timeout)?;
-        (self.index, self.metadata) = (index, metadata);
+        (self.index, self.metadata) = ask_log(beyond, timeout)?;
         let Some(job) = self.metadata.jobs().get(self.job.id) else { return Ok(false) };
         let is_ours = job.attempt == self.job.attempt && !job.status.is_over();
         // With its successor's attempt, this driver would pass the next check, and the log would take its commands.
@@ -177,15 +167,12 @@ impl JobDriver {
 
     /// Saves the job's state. Fails if the job has another driver by now; this one must then stop.
     pub fn save(&mut self, state: &impl Serialize) -> Result<(), Report> {
-        let state = to_json(state)?;
-        self.save_with_message(state, String::new())
+        self.save_with_message(to_json(state)?, String::new())
     }
 
     fn save_with_message(&mut self, state: String, message: String) -> Result<(), Report> {
-        self.propose(|job| {
-            let (state, message) = (state.clone(), message.clone());
-            JobCommand::Save { job: job.id, attempt: job.attempt, state, message }
-        })
+        let Job { id: job, attempt, .. } = self.job;
+        self.propose(JobCommand::Save { job, attempt, state, message })
     }
 
     /// Has nodes do tasks, all at the same time, and waits until all have done
@@ -196,33 +183,24 @@ impl JobDriver {
         let given = self.job.tasks.iter().map(|(node, task)| (*node, task.what.clone()));
         let is_failed = |job: &Job| job.tasks.values().any(|it| it.status == TaskStatus::Failed);
         if given.collect::<BTreeMap<_, _>>() != tasks || is_failed(&self.job) {
-            self.propose(|job| JobCommand::Assign {
-                job: job.id,
-                attempt: job.attempt,
-                tasks: tasks.clone(),
-            })?;
+            let Job { id: job, attempt, .. } = self.job;
+            self.propose(JobCommand::Assign { job, attempt, tasks })?;
         }
-        loop {
-            let is_over =
-                self.job.tasks.iter().all(|(node, task)| {
-                    task.status.is_over() || self.metadata.node(*node).is_none()
-                });
-            if is_over {
-                break;
-            }
+        while self
+            .job
+            .tasks
+            .iter()
+            .any(|(node, task)| !task.status.is_over() && self.metadata.node(*node).is_some())
+        {
             self.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
         }
         let failed = self.job.tasks.iter().find(|(_, task)| task.status == TaskStatus::Failed);
-        match failed {
-            None => Ok(()),
-            Some((node, task)) => {
-                let mut report = errors::from_line(&task.detail);
-                let name = self.metadata.node(*node).map(|node| node.name.clone());
-                let name = name.unwrap_or_else(|| format!("node {node}"));
-                report.message = format!("{name}: {}", report.message);
-                Err(report)
-            }
-        }
+        let Some((node, task)) = failed else { return Ok(()) };
+        let mut report = errors::from_line(&task.detail);
+        let name = self.metadata.node(*node).map(|node| node.name.clone());
+        let name = name.unwrap_or_else(|| format!("node {node}"));
+        report.message = format!("{name}: {}", report.message);
+        Err(report)
     }
 
     /// Runs a task on all active nodes and waits for them.
@@ -244,8 +222,8 @@ impl JobDriver {
     }
 
     /// Proposes a change and waits until it is seen here.
-    fn propose(&mut self, command: impl Fn(&Job) -> JobCommand) -> Result<(), Report> {
-        let proposed = log::propose(command(&self.job))?;
+    fn propose(&mut self, command: JobCommand) -> Result<(), Report> {
+        let proposed = log::propose(command)?;
         let answer = proposed.answer.map_err(log::refused)?;
         while self.index < proposed.index {
             self.refresh(self.index, JOB_LOG_WAIT_TIMEOUT)?;

@@ -1,5 +1,6 @@
 //! Errors of workers, as values and as what the log keeps of them.
 
+use cluster::NodeId;
 use pg::Report;
 use pgrx::prelude::*;
 
@@ -48,4 +49,10 @@ pub fn is_transient(report: &Report) -> bool {
             | ERRCODE_LOCK_NOT_AVAILABLE
             | ERRCODE_TOO_MANY_CONNECTIONS
     )
+}
+
+/// The error for a node id that no member has.
+pub fn unknown_node(node: NodeId) -> Report {
+    let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
+    Report::new(code, format!("node {node} does not exist")).hint("Look at shardman.nodes.")
 }

@@ -1,6 +1,6 @@
 //! The interface that each kind of job implements.
 
-use cluster::identifier::quote_identifier;
+use cluster::identifier::Qualified;
 use cluster::jobs::{JobId, JobKind};
 use cluster::sharding::{LEAF_SCHEMA, REPLICA_SCHEMA};
 use pg::Report;
@@ -58,7 +58,7 @@ pub struct LooseIndex {
 impl LooseIndex {
     /// The index's name, qualified and quoted.
     pub fn qualified(&self) -> String {
-        format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
+        Qualified(&self.schema, &self.name).to_string()
     }
 
     /// Whether the index belongs to a leaf or replica, where users have no indexes of their own.

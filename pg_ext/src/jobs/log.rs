@@ -9,8 +9,7 @@ use pg::Report;
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
-use crate::node::log_client;
-use crate::node::log_client::unexpected_answer;
+use crate::node::log_client::{self, unexpected_answer};
 
 /// The result of a proposal.
 pub struct Proposed {
@@ -22,20 +21,15 @@ pub struct Proposed {
 
 /// Proposes a change and waits until the leader has applied it.
 pub fn propose(command: JobCommand) -> Result<Proposed, Report> {
-    match log_client::ask(&Request::Propose(MetadataCommand::Job(command)))? {
-        Response::Proposed { index, outcome } => {
-            let answer = match outcome {
-                Outcome::Job(answer) => Ok(Some(answer)),
-                Outcome::Refused(Refusal::Job(refusal)) => Err(refusal),
-                Outcome::Refused(other) => {
-                    return Err(unexpected_answer().detail(other.to_string()));
-                }
-                _ => Ok(None),
-            };
-            Ok(Proposed { index, answer })
-        }
-        _ => Err(unexpected_answer()),
-    }
+    let response = log_client::ask(&Request::Propose(MetadataCommand::Job(command)))?;
+    let Response::Proposed { index, outcome } = response else { return Err(unexpected_answer()) };
+    let answer = match outcome {
+        Outcome::Job(answer) => Ok(Some(answer)),
+        Outcome::Refused(Refusal::Job(refusal)) => Err(refusal),
+        Outcome::Refused(other) => return Err(unexpected_answer().detail(other.to_string())),
+        _ => Ok(None),
+    };
+    Ok(Proposed { index, answer })
 }
 
 /// Proposes a change and returns its position in the log. A refusal is an error.

@@ -1,7 +1,5 @@
 //! The SQL-callable functions of jobs.
 
-use std::ffi::CString;
-
 use cluster::LogIndex;
 use cluster::jobs::{Job, JobCommand, JobId, JobKind, JobRefusal, Jobs, RebalanceGoal};
 use pg::relation::printed_name;
@@ -11,7 +9,7 @@ use raft::Request;
 
 use super::client_deadlock::Holdings;
 use super::order::{older_job, waits_for};
-use super::{log, submit};
+use super::{log, role_of, submit};
 use crate::catalog::registry;
 use crate::node::identity::my_identity_if_any;
 use crate::node::log_client::{self, ask_log};
@@ -98,22 +96,17 @@ fn wait_cmd(id: i64) -> &'static str {
 /// Cancels a job, which then undoes its work.
 #[pg_extern(sql = false)]
 fn cancel_cmd(id: i64) {
-    let change = || {
-        let job = owned(job_id(id))?.id;
-        submit::wait_until_applied(log::change(JobCommand::Cancel { job, at: log::now() })?)
-    };
-    change().or_raise()
+    let job = owned(job_id(id)).or_raise().id;
+    let index = log::change(JobCommand::Cancel { job, at: log::now() }).or_raise();
+    submit::wait_until_applied(index).or_raise()
 }
 
 /// Restarts a job that has failed or was canceled.
 #[pg_extern(sql = false)]
 fn resume_cmd(id: i64) {
-    let change = || {
-        let job = owned(job_id(id))?;
-        submit::check_read_only(&job.kind)?;
-        submit::wait_until_applied(log::change(JobCommand::Resume { job: job.id })?)
-    };
-    change().or_raise()
+    let job = owned(job_id(id)).or_raise();
+    submit::check_read_only(&job.kind).or_raise();
+    log::change(JobCommand::Resume { job: job.id }).and_then(submit::wait_until_applied).or_raise()
 }
 
 fn job_id(id: i64) -> JobId {
@@ -126,14 +119,9 @@ fn job_id(id: i64) -> JobId {
 fn owned(id: JobId) -> Result<Job, Report> {
     let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
     let job = metadata.jobs().get(id).ok_or(JobRefusal::Unknown { id }).map_err(log::refused)?;
-    let owner = CString::new(&*job.owner).unwrap_or_default();
-    // SAFETY: `owner` is a C string that outlives the lookup; the other calls take no pointer.
-    let is_allowed = unsafe {
-        let (user, owner) = (pg_sys::GetUserId(), pg_sys::get_role_oid(owner.as_ptr(), true));
-        pg_sys::superuser()
-            || (owner != pg_sys::InvalidOid && pg_sys::has_privs_of_role(user, owner))
-    };
-    if !is_allowed {
+    // SAFETY: the function takes any two OIDs.
+    let has_privileges_of = |role| unsafe { pg_sys::has_privs_of_role(session::user_id(), role) };
+    if !session::is_superuser() && !role_of(&job.owner).is_ok_and(has_privileges_of) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             format!("must be owner of job {id}"),

@@ -142,7 +142,8 @@ fn wait_or_cancel(id: JobId) -> Result<(), Report> {
         JobStatus::Canceled => Err(Report::new(
             PgSqlErrorCode::ERRCODE_QUERY_CANCELED,
             format!("job {id} was canceled"),
-        )),
+        )
+        .hint("To restart the job, call shardman.resume_cmd().")),
         _ => {
             let mut report = errors::from_line(&job.message);
             report.hint.get_or_insert_with(|| "Look at shardman.cmd_log.".into());

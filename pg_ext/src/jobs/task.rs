@@ -36,21 +36,18 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
     tasking.report(TaskStatus::InProgress, String::new())?;
     let mut pause = JOB_RETRY_INTERVAL;
     loop {
-        match transaction::catching_errors(|| kind.task(&tasking)) {
+        let report = match transaction::catching_errors(|| kind.task(&tasking)) {
             Ok(detail) => return tasking.report(TaskStatus::Done, detail),
-            Err(report) if errors::is_transient(&report) => {
-                let line = errors::line(&report);
-                log!("shardman: job {id}: {line}");
-                tasking.report(TaskStatus::InProgress, line)?;
-                wait::pause(WaitEvent::Job, pause);
-                pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
-            }
-            Err(report) => {
-                let line = errors::line(&report);
-                log!("shardman: job {id}: {line}");
-                return tasking.report(TaskStatus::Failed, line);
-            }
+            Err(report) => report,
+        };
+        let line = errors::line(&report);
+        log!("shardman: job {id}: {line}");
+        if !errors::is_transient(&report) {
+            return tasking.report(TaskStatus::Failed, line);
         }
+        tasking.report(TaskStatus::InProgress, line)?;
+        wait::pause(WaitEvent::Job, pause);
+        pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
     }
 }
 

@@ -70,10 +70,10 @@ fn repair_all() -> Result<i32, Report> {
         Spi::run_with_args(distribute, &[schema.into()])?;
     }
     if has_notes_of_dumps() {
-        queries::write("DELETE FROM shardman.restored_foreign_key", &[])?;
-        queries::write("DELETE FROM shardman.restored_range", &[])?;
-        queries::write("DELETE FROM shardman.restored_schema", &[])?;
-        queries::write("DELETE FROM shardman.restored_sequence", &[])?;
+        queries::write_pinned("DELETE FROM shardman.restored_foreign_key", &[])?;
+        queries::write_pinned("DELETE FROM shardman.restored_range", &[])?;
+        queries::write_pinned("DELETE FROM shardman.restored_schema", &[])?;
+        queries::write_pinned("DELETE FROM shardman.restored_sequence", &[])?;
     }
     Ok(i32::try_from(tables.len()).unwrap_or(i32::MAX))
 }

@@ -4,7 +4,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
 use pg::relation::qualified_name;
 use pg::rows::Required;
-use pg::{Report, syscache, transaction};
+use pg::{Report, query, syscache, transaction};
 use pgrx::pg_sys::AsPgCStr;
 use pgrx::prelude::*;
 
@@ -51,12 +51,11 @@ impl Bound {
         ))?;
         checks::add_missing(*parent, copy)?;
         // This includes constraints that were validated on the partition after the copy got them.
-        Spi::run_with_args(
-            "UPDATE pg_catalog.pg_constraint SET convalidated = true
-             WHERE conrelid OPERATOR(pg_catalog.=) $1 AND NOT convalidated
-               AND conname OPERATOR(pg_catalog.=) ANY (
-                   SELECT $2::pg_catalog.name UNION ALL SELECT conname FROM pg_catalog.pg_constraint
-                   WHERE conrelid OPERATOR(pg_catalog.=) $3 AND convalidated)",
+        query::update(
+            "UPDATE pg_constraint SET convalidated = true WHERE conrelid = $1 AND NOT convalidated
+               AND conname = ANY (
+                   SELECT $2::name UNION ALL SELECT conname FROM pg_constraint
+                   WHERE conrelid = $3 AND convalidated)",
             &[copy.into(), BOUND_CONSTRAINT.into(), (*parent).into()],
         )?;
         syscache::invalidate_relation(copy);
@@ -71,10 +70,8 @@ impl Bound {
 /// Renames those indexes of a copy whose names are taken in the schema of leaves. PostgreSQL truncates the names that
 /// it chooses, so indexes of two partitions in different schemas may have the same name.
 pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
-    let indexes = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT indexrelid FROM pg_catalog.pg_index WHERE indrelid OPERATOR(pg_catalog.=) $1)",
-        &[copy.into()],
-    )?;
+    let sql = "SELECT ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = $1)";
+    let indexes = queries::look_up_pinned::<Vec<pg_sys::Oid>>(sql, &[copy.into()])?;
     for index in indexes.unwrap_or_default() {
         let name = syscache::relation_name(index);
         if find_by_name(LEAF_SCHEMA, &name).is_some() {
@@ -97,11 +94,10 @@ pub fn rename_array_type(leaf: &Leaf, schema: &str) -> Result<(), Report> {
         return Ok(());
     }
     let name = format!("_shard_{}_{}", own.table, own.partition);
-    let array = queries::look_up::<pg_sys::Oid>(
-        "SELECT a.oid FROM pg_catalog.pg_class AS c
-              JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) c.reltype
-              JOIN pg_catalog.pg_type AS a ON a.oid OPERATOR(pg_catalog.=) t.typarray
-         WHERE c.oid OPERATOR(pg_catalog.=) $1 AND a.typname::pg_catalog.text OPERATOR(pg_catalog.<>) $2",
+    let array = queries::look_up_pinned::<pg_sys::Oid>(
+        "SELECT a.oid FROM pg_class AS c
+              JOIN pg_type AS t ON t.oid = c.reltype
+              JOIN pg_type AS a ON a.oid = t.typarray WHERE c.oid = $1 AND a.typname::text <> $2",
         &[copy.into(), name.as_str().into()],
     )?;
     let Some(array) = array else { return Ok(()) };

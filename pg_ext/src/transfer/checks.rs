@@ -73,11 +73,8 @@ fn set_condition(copy: Oid, name: &str, condition: *mut Node, parent: Oid) -> Re
         let stored = pg_sys::cstring_to_text(pg_sys::nodeToString(condition.cast()));
         DatumWithOid::new(pg_sys::Datum::from(stored), pg_sys::PG_NODE_TREEOID)
     };
-    queries::write(
-        "UPDATE pg_catalog.pg_constraint SET conbin = $3
-         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND conname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
-        &[copy.into(), name.into(), stored],
-    )
+    let sql = "UPDATE pg_constraint SET conbin = $3 WHERE conrelid = $1 AND conname = $2::name";
+    queries::write_pinned(sql, &[copy.into(), name.into(), stored])
 }
 
 /// The names and conditions of a table's CHECK constraints, in the current memory context.

@@ -1,8 +1,8 @@
 //! The replica identity of a partition, and the index with which its copy finds changed rows.
 
 use cluster::identifier::quote_identifier;
-use pg::Report;
 use pg::relation::printed_name;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::generated::run_generated;
@@ -30,12 +30,11 @@ pub fn create_lookup_index(leaf: &Leaf, schema: &str) -> Result<(), Report> {
 /// a generated column does not serve: PostgreSQL sends no such column before version 18. Nor does one with a
 /// `reg*` value: once its object is dropped it is a number, which another row of the copy may have.
 pub fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
-    let types = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-        "SELECT (SELECT pg_catalog.array_agg(atttypid)
-                 FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid OPERATOR(pg_catalog.=) indrelid
-                 WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisprimary AND indimmediate AND indisvalid
-                   AND attnum OPERATOR(pg_catalog.=) ANY (indkey[0:indnkeyatts OPERATOR(pg_catalog.-) 1])
-                 HAVING pg_catalog.bool_and(attgenerated OPERATOR(pg_catalog.=) ''))",
+    let types = query::get_one::<Vec<pg_sys::Oid>>(
+        "SELECT (SELECT array_agg(atttypid) FROM pg_index JOIN pg_attribute ON attrelid = indrelid
+                 WHERE indrelid = $1 AND indisprimary AND indimmediate AND indisvalid
+                   AND attnum = ANY (indkey[0:indnkeyatts - 1])
+                 HAVING bool_and(attgenerated = ''))",
         &[leaf.into()],
     )?;
     Ok(types.is_some_and(|types| {
@@ -56,9 +55,8 @@ pub fn set_replica_identity(table: pg_sys::Oid, by: &str) -> Result<(), Report> 
 
 /// Whether a table has generated columns: stored ones `s`, virtual ones `v`.
 pub fn has_generated(table: pg_sys::Oid, kind: char) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_attribute
-             WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attgenerated::pg_catalog.text OPERATOR(pg_catalog.=) $2
+    let found = query::get_one::<bool>(
+        "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attgenerated::text = $2
                AND NOT attisdropped)",
         &[table.into(), kind.to_string().into()],
     )?;

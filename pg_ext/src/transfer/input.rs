@@ -76,11 +76,8 @@ fn base_type(domain: pg_sys::Oid) -> pg_sys::Oid {
 }
 
 fn set_type(table: pg_sys::Oid, column: &str, type_id: pg_sys::Oid) -> Result<(), Report> {
-    queries::write(
-        "UPDATE pg_catalog.pg_attribute SET atttypid = $3
-         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attname OPERATOR(pg_catalog.=) $2::pg_catalog.name",
-        &[table.into(), column.into(), type_id.into()],
-    )?;
+    let sql = "UPDATE pg_attribute SET atttypid = $3 WHERE attrelid = $1 AND attname = $2::name";
+    queries::write_pinned(sql, &[table.into(), column.into(), type_id.into()])?;
     // Rebuilds the table's cache entry.
     transaction::next_command();
     Ok(())

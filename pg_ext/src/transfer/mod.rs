@@ -28,7 +28,10 @@ pub use identity::{
 };
 pub use input::with_base_types;
 pub use settings::set_apply_settings;
-pub use slots::{create_slot, drop_slot, flush_wal, lock_leftovers, wait_for_running_transactions};
+pub use slots::{
+    create_slot, drop_slot, flush_wal, has_publication, lock_leftovers,
+    wait_for_running_transactions,
+};
 pub use spool::Spool;
 pub use table::make_like_parent;
 pub use throttle::Throttle;

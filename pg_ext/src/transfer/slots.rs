@@ -4,7 +4,7 @@ use std::ptr::null_mut;
 
 use cluster::rebalance::Lsn;
 use pg::wait::WaitEvent;
-use pg::{Report, compat, rows, wait};
+use pg::{Report, compat, query, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -40,11 +40,8 @@ fn advance_past_start(name: &str) -> Result<(), Report> {
     // Decoding saves a snapshot at the record that this writes, and looks where it may begin at the next.
     flush_wal();
     wait_for_running_transactions()?;
-    select(&format!(
-        "SELECT pg_catalog.pg_replication_slot_advance({}, '{}')",
-        quote_literal(name),
-        flush_wal()
-    ))
+    let (name, end) = (quote_literal(name), flush_wal());
+    select(&format!("SELECT pg_catalog.pg_replication_slot_advance({name}, '{end}')"))
 }
 
 /// Waits for the transactions that have an id by now. The calling one has none, or it would wait for itself.
@@ -53,12 +50,11 @@ pub fn wait_for_running_transactions() -> Result<(), Report> {
     // SAFETY: reads shared memory under PostgreSQL's own lock.
     let next = unsafe { pg_sys::ReadNextFullTransactionId().value } as i64;
     // A snapshot lists running transactions only below its xmax, and all from there on may be running.
-    let running = queries::look_up::<Vec<i64>>(
-        "SELECT ARRAY(SELECT x::pg_catalog.text::pg_catalog.int8 FROM pg_catalog.pg_snapshot_xip(s) AS x
+    let running = queries::look_up_pinned::<Vec<i64>>(
+        "SELECT ARRAY(SELECT x::text::int8 FROM pg_snapshot_xip(s) AS x
                       UNION ALL
-                      SELECT pg_catalog.generate_series(
-                          pg_catalog.pg_snapshot_xmax(s)::pg_catalog.text::pg_catalog.int8, $1))
-         FROM pg_catalog.pg_current_snapshot() AS s",
+                      SELECT generate_series(pg_snapshot_xmax(s)::text::int8, $1))
+         FROM pg_current_snapshot() AS s",
         &[(next - 1).into()],
     )?;
     for xid in running.into_iter().flatten() {
@@ -99,11 +95,10 @@ fn select(query: &str) -> Result<(), Report> {
 pub fn drop_slot(name: &str) -> Result<(), Report> {
     let literal = quote_literal(name);
     for _ in 0..100 {
-        let query = format!(
-            "SELECT active_pid FROM pg_catalog.pg_replication_slots
-             WHERE slot_name OPERATOR(pg_catalog.=) {literal} AND active_pid IS NOT NULL"
-        );
-        let Some(reader) = rows::select::<i32>(&query, &[])?.pop() else { break };
+        let sql = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1::name";
+        let Some(Some(reader)) = query::select::<Option<i32>>(sql, &[name.into()])?.pop() else {
+            break;
+        };
         select(&format!("SELECT pg_catalog.pg_terminate_backend({reader})"))?;
         wait::pause(WaitEvent::Transfer, SLOT_RELEASE_POLL_INTERVAL);
     }
@@ -111,4 +106,10 @@ pub fn drop_slot(name: &str) -> Result<(), Report> {
         "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots
          WHERE slot_name OPERATOR(pg_catalog.=) {literal}"
     ))
+}
+
+/// Whether a publication of this name exists. Assigns a transaction id.
+pub fn has_publication(name: &str) -> Result<bool, Report> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1::name)";
+    Ok(query::get_one(sql, &[name.into()])? == Some(true))
 }

@@ -49,14 +49,8 @@ impl<T: FromDatum + IntoDatum> Spool<T> {
             options.dest = pg_sys::CreateDestReceiver(pg_sys::CommandDest::DestTuplestore);
             let (context, no_map, no_message) =
                 (pg_sys::CurrentMemoryContext, std::ptr::null_mut(), std::ptr::null());
-            SetTuplestoreDestReceiverParams(
-                options.dest,
-                spool.store,
-                context,
-                false,
-                no_map,
-                no_message,
-            );
+            let (dest, store) = (options.dest, spool.store);
+            SetTuplestoreDestReceiverParams(dest, store, context, false, no_map, no_message);
             pg_sys::SPI_execute_extended(query.as_ptr(), &raw const options)
         });
         Spi::check_status(status).map_err(pgrx::spi::Error::from)?;

@@ -2,7 +2,7 @@
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, subpart_statement};
-use pg::Report;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::attach::rename_array_type;
@@ -48,11 +48,10 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         }
         rights.give_back()?;
     }
-    let settings = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(pg_catalog.format('ALTER COLUMN %I SET STATISTICS %s', attname, attstattarget))
-         FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0
-           AND NOT attisdropped AND attstattarget OPERATOR(pg_catalog.>=) 0",
+    let settings = query::get_one::<Vec<String>>(
+        "SELECT array_agg(format('ALTER COLUMN %I SET STATISTICS %s', attname, attstattarget))
+         FROM pg_attribute WHERE attrelid = $1 AND attnum > 0
+           AND NOT attisdropped AND attstattarget >= 0",
         &[leaf.parent.into()],
     )?;
     if let Some(settings) = settings {

@@ -6,7 +6,6 @@ use pg::wait;
 use pg::wait::WaitEvent;
 
 use crate::settings;
-use crate::timeouts::TRANSFER_MAX_THROTTLE_DELAY;
 
 /// A throttled transfer reads each second's bytes in this many pieces.
 const PIECES_A_SECOND: u64 = 10;
@@ -41,15 +40,8 @@ impl Throttle {
             return;
         }
         let due = Duration::from_secs_f64(self.bytes as f64 / self.rate as f64);
-        loop {
-            let left = due.saturating_sub(self.began.elapsed()).as_millis() as u64;
-            if left == 0 {
-                return;
-            }
-            wait::pause(
-                WaitEvent::Throttle,
-                Duration::from_millis(left).min(TRANSFER_MAX_THROTTLE_DELAY),
-            );
-        }
+        // Less than a millisecond is carried over to the next call.
+        let left = due.saturating_sub(self.began.elapsed()).as_millis() as u64;
+        wait::sleep(WaitEvent::Throttle, Duration::from_millis(left));
     }
 }

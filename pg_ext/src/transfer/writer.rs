@@ -222,17 +222,10 @@ impl TableWriter {
             pg_sys::ExecClearTuple(slot);
             let count = self.inputs.len();
             if keeps {
-                pg_sys::slot_getallattrs(self.table.found);
-                std::ptr::copy_nonoverlapping(
-                    (*self.table.found).tts_values,
-                    (*slot).tts_values,
-                    count,
-                );
-                std::ptr::copy_nonoverlapping(
-                    (*self.table.found).tts_isnull,
-                    (*slot).tts_isnull,
-                    count,
-                );
+                let found = self.table.found;
+                pg_sys::slot_getallattrs(found);
+                std::ptr::copy_nonoverlapping((*found).tts_values, (*slot).tts_values, count);
+                std::ptr::copy_nonoverlapping((*found).tts_isnull, (*slot).tts_isnull, count);
             } else {
                 std::ptr::write_bytes((*slot).tts_isnull, 1, count);
             }
@@ -248,6 +241,7 @@ impl TableWriter {
                                 PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
                                 "a changed value contains a zero byte",
                             )
+                            .detail("No valid value has one, so the change is damaged.")
                         })?;
                         *(*slot).tts_values.add(at) = input.read(&text);
                         *(*slot).tts_isnull.add(at) = false;

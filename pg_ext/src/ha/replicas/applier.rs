@@ -61,7 +61,7 @@ impl Applier {
         };
         let mut applier = Applier {
             source,
-            next: 1,
+            next: journal.first(),
             last_transaction: local::full_xid(xid.unwrap_or_default() as u32),
             prepared: HashMap::new(),
             targets: HashMap::new(),
@@ -69,7 +69,6 @@ impl Applier {
             copies: ChangeApplier::new(REPLICA_SCHEMA, ActingAs::restricted),
             writing: None,
         };
-        applier.next = journal.first();
         // Scan the applied pieces for transactions that are still prepared.
         let behind = applied.unwrap_or_default() as u64 + 1;
         if behind > journal.complete() {
@@ -81,7 +80,7 @@ impl Applier {
         }
         while applier.next < behind {
             let Some(unit) = applier.next_unit(journal)? else { break };
-            applier.track_prepared(&unit);
+            applier.track_prepared(unit);
         }
         applier.next = applier.next.max(behind);
         Ok(applier)
@@ -120,11 +119,8 @@ impl Applier {
         self.lock_position()?;
         while self.has_work(journal) && !is_enough() {
             let Some(unit) = self.next_unit(journal)? else { break };
-            match self.track_prepared(&unit) {
-                Ended::Otherwise => {}
-                Ended::Committed { at, pieces } => {
-                    self.apply_transaction(journal, &pieces, at, between)?
-                }
+            if let Some((at, pieces)) = self.track_prepared(unit) {
+                self.apply_transaction(journal, &pieces, at, between)?;
             }
             between(journal)?;
         }
@@ -211,25 +207,18 @@ impl Applier {
         Ok(None)
     }
 
-    fn track_prepared(&mut self, unit: &Unit) -> Ended {
-        match (&unit.first, &unit.last) {
-            (_, Change::Prepare { gid, .. }) => {
-                self.prepared.insert(gid.clone(), unit.pieces.clone());
-                Ended::Otherwise
-            }
-            (_, Change::RollbackPrepared { gid, .. }) => {
-                self.prepared.remove(gid);
-                Ended::Otherwise
-            }
+    /// Keeps the list of prepared transactions. If `unit` commits a transaction, returns its position and pieces.
+    fn track_prepared(&mut self, unit: Unit) -> Option<(Lsn, Vec<u64>)> {
+        match (unit.first, unit.last) {
+            (_, Change::Prepare { gid, .. }) => drop(self.prepared.insert(gid, unit.pieces)),
+            (_, Change::RollbackPrepared { gid, .. }) => drop(self.prepared.remove(&gid)),
             (_, Change::CommitPrepared { gid, at, .. }) => {
-                let pieces = self.prepared.remove(gid).unwrap_or_default();
-                Ended::Committed { at: *at, pieces }
+                return Some((at, self.prepared.remove(&gid).unwrap_or_default()));
             }
-            (Change::Begin { at, .. }, _) => {
-                Ended::Committed { at: *at, pieces: unit.pieces.clone() }
-            }
-            _ => Ended::Otherwise,
+            (Change::Begin { at, .. }, _) => return Some((at, unit.pieces)),
+            _ => {}
         }
+        None
     }
 
     /// Applies the changes of a transaction that was committed at position `at`.
@@ -316,11 +305,6 @@ struct Unit {
     pieces: Vec<u64>,
     first: Change,
     last: Change,
-}
-
-enum Ended {
-    Committed { at: Lsn, pieces: Vec<u64> },
-    Otherwise,
 }
 
 fn damaged(error: Malformed) -> Report {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use cluster::ddl::DroppedReplicas;
 use cluster::{NodeId, PartitionNumber, TableId};
-use fdw::session::{Call, Everywhere};
+use fdw::session::Everywhere;
 use pg::{OrRaise, Report, compat, locks, rows};
 use pgrx::prelude::*;
 
@@ -16,6 +16,7 @@ use crate::catalog::{find_catalog, queries, registry};
 use crate::partitions::lookup::leaves_here;
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
 use crate::rpc::peers;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change;
 
 /// Drains the streams of a table before a change that its replicas are to follow. Returns false if no replica can. The
@@ -28,8 +29,10 @@ pub fn drain_streams(rel: pg_sys::Oid) -> Result<bool, Report> {
         return Ok(false);
     }
     let present = schema_change::present(&schema_change::missing_members()?)?;
-    let call = Call::new("SELECT shardman.settle_replicas($1)").text(&table.table_id.to_string());
-    let asked = peers::allowing_ddl(|| Everywhere::open(&present)?.call(call, false))?;
+    let id = table.table_id.0;
+    let asked = peers::allowing_ddl(|| {
+        RemoteQuery::call("settle_replicas", &[&id]).send_to(&Everywhere::open(&present)?, false)
+    })?;
     let mut late: BTreeSet<_> = settle_here(table.table_id)?.into_iter().collect();
     for node in asked.answers()? {
         late.insert(NodeId(rows::parse(&node)?));

@@ -4,7 +4,7 @@ use cluster::metadata::Metadata;
 use cluster::txn::{Gid, Incarnation};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::wait::WaitEvent;
-use pg::{OrRaise, Report, wait};
+use pg::{OrRaise, Report, query, wait};
 use pgrx::prelude::*;
 
 use super::applier::Applier;
@@ -99,9 +99,9 @@ fn end_prepared(
 /// Whether an earlier attempt has resolved all transactions of the failed incarnation.
 fn is_resolved(source: NodeId, lost_incarnation: i64) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let is_resolved = Spi::get_one_with_args::<bool>(
+    let is_resolved = query::get_one::<bool>(
         "SELECT EXISTS (SELECT FROM shardman.replica_source
-                        WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.=) $2)",
+                        WHERE node_id = $1 AND lost_life = $2)",
         &[(source.0 as i32).into(), lost_incarnation.into()],
     )?;
     Ok(is_resolved == Some(true))
@@ -109,10 +109,8 @@ fn is_resolved(source: NodeId, lost_incarnation: i64) -> Result<bool, Report> {
 
 fn record_resolved(source: NodeId, lost_incarnation: i64) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
-        "UPDATE shardman.replica_source SET lost_life = $2 WHERE node_id OPERATOR(pg_catalog.=) $1",
-        &[(source.0 as i32).into(), lost_incarnation.into()],
-    )?)
+    let sql = "UPDATE shardman.replica_source SET lost_life = $2 WHERE node_id = $1";
+    query::update(sql, &[(source.0 as i32).into(), lost_incarnation.into()])
 }
 
 /// Waits for the worker that has the journal open to end.

@@ -40,10 +40,7 @@ impl Launcher {
 
     /// Runs the checks that are due, and returns the time until the next call.
     pub fn supervise(&mut self) -> Duration {
-        if self
-            .last_check
-            .is_none_or(|last_check| last_check.elapsed() >= REPLICA_LAUNCHER_INTERVAL)
-        {
+        if self.last_check.is_none_or(|at| at.elapsed() >= REPLICA_LAUNCHER_INTERVAL) {
             self.last_check = Some(Instant::now());
             let done = self.check_workers();
             self.last_error.note("could not look after replicas", done);
@@ -96,7 +93,9 @@ impl Launcher {
             let timeout =
                 if brings_rows { settings::replica_timeout() } else { EMPTY_STREAM_TIMEOUT };
             if since > timeout {
-                log!("shardman: nobody receives changes by \"{name}\": they are not kept any more");
+                log!(
+                    "shardman: dropping stream \"{name}\", which has had no receiver for too long"
+                );
                 in_transaction(|| publisher::close(&name))?;
             }
         }

@@ -4,11 +4,12 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use cluster::ddl::DroppedReplicas;
+use cluster::identifier::Qualified;
 use cluster::rebalance::{Lsn, Relocation};
 use cluster::sharding::{LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
-use cluster::{NodeId, PartitionNumber, TableId, identifier};
+use cluster::{NodeId, PartitionNumber, TableId};
 use pg::rows::{self, Required};
-use pg::{Report, syscache};
+use pg::{Report, query, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
@@ -106,83 +107,72 @@ pub fn all() -> Result<Vec<Held>, Report> {
 
 /// Makes the copies of a partition, which have everything before `since`, its replica.
 pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
+    let (group, number, source) = columns_of(relocation);
     let _acting = ActingAs::owner_of_the_catalogs();
-    let is_wanted = Spi::get_one_with_args::<bool>(
+    let is_wanted = query::get_one::<bool>(
         // A schema change may be about to delete the row.
         "SELECT EXISTS (SELECT FROM (
-             SELECT FROM shardman.move
-             WHERE group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2
-               AND job_id OPERATOR(pg_catalog.=) $3 FOR SHARE) AS m)",
-        &[
-            (relocation.group.0 as i64).into(),
-            i32::from(relocation.partition.0).into(),
-            relocation.job.into(),
-        ],
+             SELECT FROM shardman.move WHERE group_id = $1 AND pnum = $2
+               AND job_id = $3 FOR SHARE) AS m)",
+        &[group.into(), number.into(), relocation.job.into()],
     )?;
     if is_wanted != Some(true) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
             "the tables were changed while a replica was being made",
-        ));
+        )
+        .hint("The job tries again by itself."));
     }
     for leaf in leaves(relocation)? {
         if find_by_name(REPLICA_SCHEMA, &leaf.name).is_some() {
             Spi::run(&format!("DROP TABLE {}", leaf.within(REPLICA_SCHEMA)))?;
         }
-        Spi::run(&format!(
-            "ALTER TABLE {} SET SCHEMA {REPLICA_SCHEMA}",
-            leaf.within(MOVING_SCHEMA)
-        ))?;
+        let copy = leaf.within(MOVING_SCHEMA);
+        Spi::run(&format!("ALTER TABLE {copy} SET SCHEMA {REPLICA_SCHEMA}"))?;
     }
     note_change();
-    Ok(Spi::run_with_args(
+    query::update(
         "INSERT INTO shardman.held_replica (group_id, pnum, source, since, is_complete)
-         VALUES ($1, $2, $3, $4::pg_catalog.pg_lsn, false)
+         VALUES ($1, $2, $3, $4::pg_lsn, false)
          ON CONFLICT (group_id, pnum) DO UPDATE
              SET source = excluded.source, since = excluded.since, is_complete = false, made = excluded.made",
-        &[
-            (relocation.group.0 as i64).into(),
-            i32::from(relocation.partition.0).into(),
-            (relocation.source.0 as i32).into(),
-            since.to_string().into(),
-        ],
-    )?)
+        &[group.into(), number.into(), source.into(), since.to_string().into()],
+    )
 }
 
 /// Records that the source now streams all changes of the replica, and stores its commit `decisions`, given as JSON.
 pub fn complete(relocation: &Relocation, decisions: &str) -> Result<(), Report> {
+    let (group, number, source) = columns_of(relocation);
     let _acting = ActingAs::owner_of_the_catalogs();
     note_change();
     // The stream may be inserting the same decisions.
     Spi::run("LOCK TABLE shardman_replica.commit_decision IN SHARE ROW EXCLUSIVE MODE")?;
-    Spi::run_with_args(
+    query::update(
         "INSERT INTO shardman_replica.commit_decision
-         SELECT * FROM pg_catalog.jsonb_populate_recordset(NULL::shardman_replica.commit_decision, $1::pg_catalog.jsonb)
+         SELECT * FROM jsonb_populate_recordset(NULL::shardman_replica.commit_decision, $1::jsonb)
          ON CONFLICT DO NOTHING",
         &[decisions.into()],
     )?;
-    Ok(Spi::run_with_args(
-        "UPDATE shardman.held_replica SET is_complete = true
-         WHERE group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2
-           AND source OPERATOR(pg_catalog.=) $3",
-        &[
-            (relocation.group.0 as i64).into(),
-            i32::from(relocation.partition.0).into(),
-            (relocation.source.0 as i32).into(),
-        ],
-    )?)
+    query::update(
+        "UPDATE shardman.held_replica SET is_complete = true WHERE group_id = $1 AND pnum = $2
+           AND source = $3",
+        &[group.into(), number.into(), source.into()],
+    )
+}
+
+/// The group, partition and source of a replica, in the types of the catalogue's columns.
+fn columns_of(replica: &Relocation) -> (i64, i32, i32) {
+    (replica.group.0 as i64, replica.partition.0.into(), replica.source.0 as i32)
 }
 
 /// Restarts the jobs that are building these replicas, by deleting their registrations.
 pub fn restart_builds(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
-        "DELETE FROM shardman.move
-         WHERE stays AND group_id OPERATOR(pg_catalog.=) $1
-           AND ($2 IS NULL OR pnum OPERATOR(pg_catalog.=) $2)
-           AND ($3 IS NULL OR destination OPERATOR(pg_catalog.=) $3)",
+    query::update(
+        "DELETE FROM shardman.move WHERE stays AND group_id = $1 AND ($2 IS NULL OR pnum = $2)
+           AND ($3 IS NULL OR destination = $3)",
         &arguments(dropped),
-    )?)
+    )
 }
 
 /// Group, partition and node for a query.
@@ -211,14 +201,13 @@ pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
         Spi::run(&format!("DROP TABLE {} CASCADE", tables.join(", ")))?;
     }
     note_change();
-    Ok(Spi::run_with_args(
-        "DELETE FROM shardman.held_replica
-         WHERE group_id OPERATOR(pg_catalog.=) $1 AND ($2 IS NULL OR pnum OPERATOR(pg_catalog.=) $2)",
-        &[
-            (dropped.group.0 as i64).into(),
-            dropped.partition.map(|partition| i32::from(partition.0)).into(),
-        ],
-    )?)
+    let sql = "DELETE FROM shardman.held_replica WHERE group_id = $1 AND ($2 IS NULL OR pnum = $2)";
+    query::update(sql, &arguments(dropped)[..2])
+}
+
+/// Drops one replica.
+pub fn drop_held(&Held { group, partition, .. }: &Held) -> Result<(), Report> {
+    drop_replicas(&DroppedReplicas { group, partition: Some(partition), node: None })
 }
 
 /// Drops the replicas of a node that lack a table, or whose changes the node no longer publishes.
@@ -228,8 +217,7 @@ pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
     };
     for held in all()?.iter().filter(|held| held.source == source && held.is_complete) {
         if !tables_of(held)?.iter().all(is_whole) {
-            let (group, partition) = (held.group, Some(held.partition));
-            drop_replicas(&DroppedReplicas { group, partition, node: None })?;
+            drop_held(held)?;
         }
     }
     Ok(())
@@ -239,36 +227,27 @@ pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
 /// tables.
 pub fn unregister_all_of(source: NodeId) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Spi::run_with_args(
-        "DELETE FROM shardman_replica.commit_decision WHERE coordinator OPERATOR(pg_catalog.=) $1",
-        &[(source.0 as i32).into()],
-    )?;
+    let sql = "DELETE FROM shardman_replica.commit_decision WHERE coordinator = $1";
+    query::update(sql, &[(source.0 as i32).into()])?;
     note_change();
-    Spi::run_with_args(
-        "DELETE FROM shardman.held_replica WHERE source OPERATOR(pg_catalog.=) $1",
-        &[(source.0 as i32).into()],
-    )?;
+    let sql = "DELETE FROM shardman.held_replica WHERE source = $1";
+    query::update(sql, &[(source.0 as i32).into()])?;
     reset_position(source)
 }
 
 /// Resets the applied position for a new journal of `source`, and forgets that its transactions were resolved.
 pub fn reset_position(source: NodeId) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
-        "UPDATE shardman.replica_source SET applied = 0, lost_life = 0
-         WHERE node_id OPERATOR(pg_catalog.=) $1",
-        &[(source.0 as i32).into()],
-    )?)
+    let sql = "UPDATE shardman.replica_source SET applied = 0, lost_life = 0 WHERE node_id = $1";
+    query::update(sql, &[(source.0 as i32).into()])
 }
 
 /// Whether a node is active again after a failover has ended its prepared transactions in the replicas here. It would
 /// end them a second time.
 pub fn has_returned_from_failover(source: NodeId) -> Result<bool, Report> {
-    let found = queries::look_up::<bool>(
-        "SELECT true FROM shardman.replica_source
-         WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.<>) 0
-           AND EXISTS (SELECT FROM shardman.node
-                       WHERE id OPERATOR(pg_catalog.=) $1 AND state OPERATOR(pg_catalog.=) 'active')",
+    let found = queries::look_up_pinned::<bool>(
+        "SELECT true FROM shardman.replica_source WHERE node_id = $1 AND lost_life <> 0
+           AND EXISTS (SELECT FROM shardman.node WHERE id = $1 AND state = 'active')",
         &[(source.0 as i32).into()],
     )?;
     Ok(found.is_some())
@@ -277,9 +256,8 @@ pub fn has_returned_from_failover(source: NodeId) -> Result<bool, Report> {
 /// Whether any change of `source` has been applied.
 pub fn has_applied(source: NodeId) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let has_applied = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM shardman.replica_source
-                        WHERE node_id OPERATOR(pg_catalog.=) $1 AND applied OPERATOR(pg_catalog.>) 0)",
+    let has_applied = query::get_one::<bool>(
+        "SELECT EXISTS (SELECT FROM shardman.replica_source WHERE node_id = $1 AND applied > 0)",
         &[(source.0 as i32).into()],
     )?;
     Ok(has_applied == Some(true))
@@ -295,15 +273,10 @@ pub fn drop_all() -> Result<(), Report> {
          WHERE relkind OPERATOR(pg_catalog.=) 'r' AND relname OPERATOR(pg_catalog.<>) 'commit_decision'
            AND relnamespace OPERATOR(pg_catalog.=) '{REPLICA_SCHEMA}'::pg_catalog.regnamespace"
     ))?;
-    for table in [
-        "shardman.replica_level",
-        "shardman.held_replica",
-        "shardman.replica_source",
-        "shardman_replica.commit_decision",
-    ] {
-        Spi::run(&format!("DELETE FROM {table}"))?;
+    for table in ["replica_level", "held_replica", "replica_source"] {
+        Spi::run(&format!("DELETE FROM shardman.{table}"))?;
     }
-    Ok(())
+    Ok(Spi::run("DELETE FROM shardman_replica.commit_decision")?)
 }
 
 /// Drops the tables of former replicas, unless they are in use.
@@ -316,15 +289,15 @@ pub fn sweep() -> Result<(), Report> {
     // No replica can be added between the two reads below.
     Spi::run("LOCK TABLE shardman.held_replica IN SHARE ROW EXCLUSIVE MODE")?;
     let held = all()?;
-    let names = Spi::get_one_with_args::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(relname::pg_catalog.text) FROM pg_catalog.pg_class
-         WHERE relkind OPERATOR(pg_catalog.=) 'r'
-           AND relnamespace OPERATOR(pg_catalog.=) $1::pg_catalog.regnamespace",
+    let names = query::get_one::<Vec<String>>(
+        "SELECT array_agg(relname::text) FROM pg_class WHERE relkind = 'r'
+           AND relnamespace = $1::regnamespace",
         &[REPLICA_SCHEMA.into()],
     )?;
-    Spi::run(
+    query::update(
         "DELETE FROM shardman.replica_level AS l
-         WHERE NOT EXISTS (SELECT FROM shardman.placement AS p WHERE p.group_id OPERATOR(pg_catalog.=) l.group_id)",
+         WHERE NOT EXISTS (SELECT FROM shardman.placement AS p WHERE p.group_id = l.group_id)",
+        &[],
     )?;
     // A commit shows its new tables before it invalidates caches, and its second phase lies in between.
     forget_registry();
@@ -335,10 +308,7 @@ pub fn sweep() -> Result<(), Report> {
         if held.iter().any(|it| Some(it.group) == group && it.partition == leaf.partition) {
             continue;
         }
-        Spi::run(&format!(
-            "DROP TABLE {REPLICA_SCHEMA}.{} CASCADE",
-            identifier::quote_identifier(&name)
-        ))?;
+        Spi::run(&format!("DROP TABLE {} CASCADE", Qualified(REPLICA_SCHEMA, &name)))?;
     }
     Ok(())
 }

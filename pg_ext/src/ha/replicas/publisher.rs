@@ -1,17 +1,13 @@
 //! The source's side of replicas: a *stream*, which is a publication and a slot, for each replica node.
 
-use std::time::Instant;
-
 use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, LeafName};
 use cluster::{NodeId, TableId};
-use pg::json::read_answer;
 use pg::rows::{self, Required};
 use pg::wait::WaitEvent;
-use pg::{Report, compat, locks, wait};
+use pg::{Report, compat, locks, query, wait};
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::output;
 use super::reconciler::may_have_replicas;
@@ -23,8 +19,11 @@ use crate::partitions::lookup::{
     Leaf, leaves, leaves_here, leaves_of, lock_leaves, part_name, partitions_here,
 };
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{REPLICA_DRAIN_POLL_INTERVAL, REPLICA_DRAIN_TIMEOUT, STREAM_QUERY_TIMEOUT};
-use crate::transfer::{create_slot, drop_slot, ensure_replica_identity, flush_wal};
+use crate::transfer::{
+    create_slot, drop_slot, ensure_replica_identity, flush_wal, has_publication,
+};
 
 /// What names of publications and slots for replicas begin with.
 pub const PREFIX: &str = "shardman_replica_";
@@ -53,27 +52,23 @@ pub struct Sent {
 /// Asks `member` about the stream `name`; `None` if its slot is gone or invalidated.
 pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
     let mut session =
-        AutonomousConnection::open_member_session_within(member, STREAM_QUERY_TIMEOUT)?
-            .if_recognised(member)?;
-    let sent = session.value(&format!(
-        "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
+        AutonomousConnection::to_member(member, STREAM_QUERY_TIMEOUT)?.if_recognised(member)?;
+    let sql = "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
                     (SELECT coalesce(pg_catalog.json_agg(tablename), '[]')
                      FROM pg_catalog.pg_publication_tables
                      WHERE pubname OPERATOR(pg_catalog.=) slot_name))::pg_catalog.text
          FROM pg_catalog.pg_replication_slots
-         WHERE slot_name OPERATOR(pg_catalog.=) {0} AND wal_status OPERATOR(pg_catalog.<>) 'lost'
-         UNION ALL SELECT '' LIMIT 1",
-        quote_literal(name)
-    ))?;
-    (!sent.is_empty()).then(|| read_answer(&sent)).transpose()
+         WHERE slot_name OPERATOR(pg_catalog.=) $1 AND wal_status OPERATOR(pg_catalog.<>) 'lost'";
+    let sent = session.ask(RemoteQuery::new(sql, &[&name]))?;
+    if sent.is_empty() { Ok(None) } else { sent.json() }
 }
 
 /// What this node has decided as a coordinator, as JSON.
 pub fn decisions() -> Result<String, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let decisions = Spi::get_one_with_args::<String>(
-        "SELECT coalesce(pg_catalog.jsonb_agg(pg_catalog.to_jsonb(d)), '[]')::pg_catalog.text
-         FROM shardman.commit_decision AS d WHERE coordinator OPERATOR(pg_catalog.=) $1",
+    let decisions = query::get_one::<String>(
+        "SELECT coalesce(jsonb_agg(to_jsonb(d)), '[]')::text
+         FROM shardman.commit_decision AS d WHERE coordinator = $1",
         &[(my_identity()?.node_id.0 as i32).into()],
     )?;
     decisions.required("the list of commit decisions")
@@ -94,23 +89,21 @@ pub fn wait_for_replica_nodes(replica_nodes: &[NodeId]) -> Result<(), Report> {
 /// Waits until replica nodes have received all that is written here by now. Returns those that time out.
 pub fn lagging_replica_nodes(replica_nodes: &[NodeId]) -> Result<Vec<NodeId>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let (begun, written, mut late) =
-        (Instant::now(), flush_wal().to_string(), replica_nodes.to_vec());
-    loop {
+    let (written, mut late) = (flush_wal().to_string(), replica_nodes.to_vec());
+    let (timeout, interval) = (REPLICA_DRAIN_TIMEOUT, REPLICA_DRAIN_POLL_INTERVAL);
+    wait::wait_until(WaitEvent::ReplicaApply, timeout, interval, || {
         // A replica node may connect meanwhile, and a transaction keeps the list of processes that it saw first.
         Spi::run("SELECT pg_catalog.pg_stat_clear_snapshot()")?;
-        let done = Spi::get_one_with_args::<Vec<String>>(
-            "SELECT ARRAY(SELECT application_name FROM pg_catalog.pg_stat_replication
-                          WHERE flush_lsn OPERATOR(pg_catalog.>=) $1::pg_catalog.pg_lsn)",
+        let done = query::get_one::<Vec<String>>(
+            "SELECT ARRAY(SELECT application_name FROM pg_stat_replication
+                          WHERE flush_lsn >= $1::pg_lsn)",
             &[written.as_str().into()],
         )?;
         let done: Vec<_> = done.iter().flatten().filter_map(|name| replica_node_of(name)).collect();
         late.retain(|replica_node| !done.contains(replica_node));
-        if late.is_empty() || begun.elapsed() > REPLICA_DRAIN_TIMEOUT {
-            return Ok(late);
-        }
-        wait::pause(WaitEvent::ReplicaApply, REPLICA_DRAIN_POLL_INTERVAL);
-    }
+        Ok(late.is_empty())
+    })?;
+    Ok(late)
 }
 
 /// Serializes the jobs that open streams, until the transaction ends: several may open the same one.
@@ -122,7 +115,7 @@ fn lock_streams() {
 pub fn publish(name: &str) -> Result<(), Report> {
     lock_streams();
     let _acting = ActingAs::owner_of_the_catalogs();
-    if exists(name)? && !has_gap(name)? {
+    if has_publication(name)? && !has_gap(name)? {
         return Ok(());
     }
     if let Some(replica_node) = replica_node_of(name) {
@@ -208,26 +201,17 @@ fn read_streams(condition: &str) -> Result<Vec<(String, bool)>, Report> {
 pub fn close(name: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     drop_slot(name)?;
-    match exists(name)? {
+    match has_publication(name)? {
         true => Ok(Spi::run(&format!("DROP PUBLICATION {name}"))?),
         false => Ok(()),
     }
-}
-
-fn exists(name: &str) -> Result<bool, Report> {
-    let found = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
-        &[name.into()],
-    )?;
-    Ok(found == Some(true))
 }
 
 /// Blocks the writers of a partition until the transaction ends. Returns a WAL position that separates the partition's
 /// past commits from its future ones.
 pub fn hold(relocation: &Relocation, timeout_ms: u32) -> Result<Lsn, Report> {
     lock_leaves(relocation, timeout_ms, pg_sys::ShareRowExclusiveLock)?;
-    let at =
-        Spi::get_one::<String>("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text")?;
+    let at = query::get_one::<String>("SELECT pg_current_wal_insert_lsn()::text", &[])?;
     at.and_then(|at| at.parse().ok()).required("the current WAL position")
 }
 

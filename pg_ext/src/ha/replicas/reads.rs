@@ -6,15 +6,15 @@ use std::rc::Rc;
 
 use cluster::NodeId;
 use cluster::sharding::REPLICA_SCHEMA;
-use fdw::session;
+use pg::Report;
 use pg::clock::now;
-use pg::{Report, rows};
 use pgrx::prelude::*;
 
 use super::progress::{self, Progress};
 use super::{leases, local};
 use crate::catalog::relation::find_by_name;
 use crate::node::identity::my_identity;
+use crate::rpc::query::RemoteQuery;
 
 /// The table of a complete replica on this node.
 struct Replica {
@@ -79,9 +79,7 @@ fn load_replicas() -> Result<HashMap<pg_sys::Oid, Replica>, Report> {
 
 fn renew(source: NodeId, progress: &Progress) -> Result<(), Report> {
     let (asked, me) = (now(), my_identity()?.node_id);
-    let session = session::for_node(source)?;
-    let granted = session.query(&format!("SELECT shardman.lease_replicas({me})"), &[])?;
-    if rows::parse_first::<bool>(&granted)? {
+    if RemoteQuery::call("lease_replicas", &[&me]).ask(source)?.one()? {
         progress.record_lease(asked, leases::LENGTH);
     }
     Ok(())

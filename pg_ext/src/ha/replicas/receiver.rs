@@ -4,10 +4,9 @@ use std::ffi::CString;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
-use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Cutter, Malformed, messages};
-use pg::Report;
 use pg::transaction::{catching_errors, in_transaction};
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::applier::Applier;
@@ -39,19 +38,18 @@ pub fn describe(source: NodeId) -> worker::Launch {
 /// Ends the worker of a node, which is started again after a moment.
 pub fn end(source: NodeId) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
-        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
-         WHERE backend_type OPERATOR(pg_catalog.=) $1 AND application_name OPERATOR(pg_catalog.=) $2",
+    query::update(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+         WHERE backend_type = $1 AND application_name = $2",
         &[TYPE.into(), name_for(source).into()],
-    )?)
+    )
 }
 
 /// Whether the worker of a node waits for a lock that this session has.
 pub fn waits_for_this_session(source: NodeId) -> Result<bool, Report> {
-    let waits = queries::look_up::<bool>(
-        "SELECT pg_catalog.pg_backend_pid() OPERATOR(pg_catalog.=) ANY (pg_catalog.pg_blocking_pids(pid))
-         FROM pg_catalog.pg_stat_activity
-         WHERE backend_type OPERATOR(pg_catalog.=) $1 AND application_name OPERATOR(pg_catalog.=) $2",
+    let waits = queries::look_up_pinned::<bool>(
+        "SELECT pg_backend_pid() = ANY (pg_blocking_pids(pid)) FROM pg_stat_activity
+         WHERE backend_type = $1 AND application_name = $2",
         &[TYPE.into(), name_for(source).into()],
     )?;
     Ok(waits == Some(true))
@@ -119,7 +117,7 @@ fn receive(source: NodeId) -> Result<(), Report> {
     let is_journal_lost = journal.is_new() && in_transaction(|| local::has_applied(source))?;
     let is_ahead = in_transaction(|| local::has_returned_from_failover(source))?;
     let Some(sent) = sent.filter(|_| !is_journal_lost && !is_ahead) else {
-        warning!("shardman: replicas of node {source} have missed changes and are made anew");
+        warning!("shardman: replicas of node {source} have missed changes and are rebuilt");
         return in_transaction(|| local::unregister_all_of(source));
     };
     in_transaction(|| local::drop_broken(source, &sent.leaves))?;
@@ -163,7 +161,9 @@ fn receive(source: NodeId) -> Result<(), Report> {
         }
         if forgotten.elapsed() >= JOURNAL_TRIM_INTERVAL {
             forgotten = Instant::now();
-            trim_journal(&applier, &mut journal)?;
+            // Changes leave the journal only when the commits that applied them are on disk.
+            flush_commits();
+            journal.forget_before(applier.done())?;
         }
         if last_check.elapsed() >= REPLICA_WORKER_CHECK_INTERVAL {
             last_check = Instant::now();
@@ -196,12 +196,6 @@ fn is_active(source: NodeId) -> Result<bool, Report> {
     Ok(registry()?.member(source).is_some_and(|member| member.is_active))
 }
 
-/// Removes applied changes from the journal, after flushing the commits that applied them.
-fn trim_journal(applier: &Applier, journal: &mut Journal) -> Result<(), Report> {
-    flush_commits();
-    journal.forget_before(applier.done())
-}
-
 fn apply(
     source: NodeId,
     applier: &mut Applier,
@@ -228,14 +222,13 @@ fn apply(
         // The main function gives the replicas up for those.
         && !journal::is_loss(report)
     {
-        if let Some(Held { group, partition, .. }) = applier.failed_replica() {
+        if let Some(held @ Held { group, partition, .. }) = applier.failed_replica() {
             // One table's function or constraint must not cost the other tables their replicas.
             warning!(
                 "shardman: the replica of partition {partition} of colocation group {group} is rebuilt: {}",
                 report.message
             );
-            let dropped = DroppedReplicas { group, partition: Some(partition), node: None };
-            in_transaction(|| local::drop_replicas(&dropped))?;
+            in_transaction(|| local::drop_held(&held))?;
             *applier = in_transaction(|| Applier::begin(source, journal))?;
             return Ok(());
         }

@@ -8,10 +8,9 @@ use cluster::jobs::{JobKind, JobStatus, may_make_replica, room_for_replicas};
 use cluster::metadata::{Metadata, NodeState};
 use cluster::sharding::{Place, Replicated, missing, surplus};
 use cluster::{NodeId, PartitionNumber, TableId};
-use pg::Report;
-use pg::json::read_answer;
 use pg::session::current_user;
 use pg::transaction::{catching_errors, in_transaction};
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::sql::drop_everywhere;
@@ -20,10 +19,10 @@ use crate::catalog::{ActingAs, registry};
 use crate::jobs::{now, submit_as};
 use crate::node::role::random_hex;
 use crate::partitions::lookup::part_name;
+use crate::rpc::observers::Observers;
 use crate::schema_change::lock_ddl;
 use crate::settings;
-use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL};
-use crate::txn::deadlock::Observers;
+use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL, STATUS_QUERY_TIMEOUT};
 
 /// The state that the reconciler keeps between its checks.
 #[derive(Default)]
@@ -115,9 +114,8 @@ impl Reconciler {
             self.nodes = Observers::default();
             return Ok(Due::default());
         }
-        let answers = self.nodes.ask_all("SELECT shardman.local_replicas()::pg_catalog.text")?;
-        for (node, answer) in answers.answers {
-            let held = read_answer(&answer)?;
+        let sql = "SELECT shardman.local_replicas()::pg_catalog.text";
+        for (node, held) in self.nodes.ask(sql, STATUS_QUERY_TIMEOUT)?.answers {
             self.known.insert(node, (Instant::now(), held));
         }
         let timeout = settings::replica_timeout().max(2 * RECONCILER_INTERVAL);
@@ -185,11 +183,11 @@ fn submit_failovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
 /// Sets the number of replicas wanted for each partition of `group`.
 pub fn set_wanted_count(group: TableId, count: u16) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
+    query::update(
         "INSERT INTO shardman.replica_level VALUES ($1, $2)
          ON CONFLICT (group_id) DO UPDATE SET replicas = excluded.replicas",
         &[(group.0 as i64).into(), i32::from(count).into()],
-    )?)
+    )
 }
 
 /// Whether partitions of a group may have replicas.

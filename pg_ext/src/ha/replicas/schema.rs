@@ -36,10 +36,8 @@ pub struct Following {
 /// Whether replicas of a table can follow an ALTER TABLE. Without a primary key rows are found by all their
 /// columns, and ATTACH builds another index for each exclusion constraint.
 pub fn can_follow(rel: pg_sys::Oid) -> Result<bool, Report> {
-    let excludes = queries::look_up::<bool>(
-        "SELECT true FROM pg_catalog.pg_index WHERE indrelid OPERATOR(pg_catalog.=) $1 AND indisexclusion",
-        &[rel.into()],
-    )?;
+    let sql = "SELECT true FROM pg_index WHERE indrelid = $1 AND indisexclusion";
+    let excludes = queries::look_up_pinned::<bool>(sql, &[rel.into()])?;
     Ok(excludes.is_none() && has_key(rel)?)
 }
 
@@ -141,17 +139,13 @@ fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
     drop_if_replaying(table)?;
     let deadline = Instant::now() + REPLICA_APPLY_TIMEOUT;
     let mut sources: Vec<(NodeId, bool)> = Vec::new();
-    for Held { group, partition, source, is_complete, .. } in held_of(table)? {
+    for held @ Held { source, is_complete, .. } in held_of(table)? {
         if sources.iter().all(|(node, _)| *node != source) {
             sources.push((source, wait_until_applied(source, deadline)?));
         }
         if !is_complete || sources.contains(&(source, false)) {
-            log!("shardman: a replica of node {source} is behind, and is made anew");
-            local::drop_replicas(&DroppedReplicas {
-                group,
-                partition: Some(partition),
-                node: None,
-            })?;
+            log!("shardman: a replica of node {source} is behind, and is rebuilt");
+            local::drop_held(&held)?;
         }
     }
     if !sources.is_empty() {
@@ -164,11 +158,9 @@ fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
 /// Drops the group's replicas if this node replays the schema change late: rows of the new definition may have arrived.
 fn drop_if_replaying(table: TableId) -> Result<(), Report> {
     match held_of(table)?.first().filter(|_| schema_change::is_replaying()) {
-        Some(held) => local::drop_replicas(&DroppedReplicas {
-            group: held.group,
-            partition: None,
-            node: None,
-        }),
+        Some(&Held { group, .. }) => {
+            local::drop_replicas(&DroppedReplicas { group, partition: None, node: None })
+        }
         None => Ok(()),
     }
 }
@@ -203,7 +195,8 @@ pub fn wait_for_definition(leaf: &str) -> Result<(), Report> {
         true => Err(Report::new(
             PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
             "replicas have changed while rows were brought into them",
-        )),
+        )
+        .hint("No action is needed: the changes are applied again.")),
     }
 }
 

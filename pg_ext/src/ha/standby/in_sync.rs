@@ -12,7 +12,7 @@ use cluster::metadata::{
 use cluster::standby_sync::{Follower, Seen, Step, may_be_leased, next_step};
 use pg::strings::text_of;
 use pg::transaction::in_transaction;
-use pg::{Report, compat};
+use pg::{Report, compat, query};
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
@@ -21,6 +21,7 @@ use crate::node::identity::my_identity_if_any;
 use crate::node::worker::LastError;
 use crate::node::{incarnation, log_client, serving, unconfirmed_commits};
 use crate::rpc::autonomous::AutonomousConnection;
+use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{
     FOLLOWER_CHECK_INTERVAL, FOLLOWER_IDLE_CHECK_INTERVAL, REPLACED_SERVER_FENCE_DURATION,
     STANDBY_PROBE_TIMEOUT, STANDBY_VERSION_CHECK_INTERVAL,
@@ -128,7 +129,7 @@ impl FollowerMonitor {
         let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::is_cut_off());
         if self.is_cut_off && !was_cut_off {
             // What clients read here could be outdated.
-            log!("shardman: others may get this node's place: clients are shut out");
+            log!("shardman: this node may be failed over, so its clients are disconnected");
             end_clients();
         }
         let Some(known) = known(identity.node_id)? else { return Ok(false) };
@@ -217,13 +218,8 @@ impl FollowerMonitor {
             return;
         }
         self.asked = Some(Instant::now());
-        let answer = AutonomousConnection::open_session_within(
-            &standby.connstr,
-            "the standby",
-            STANDBY_PROBE_TIMEOUT,
-        )
-        .and_then(|mut session| session.value("SELECT library FROM shardman.version_info()"));
-        if let Ok(release) = answer {
+        let sql = "SELECT library FROM shardman.version_info()";
+        if let Ok(release) = connect(standby).and_then(|mut it| it.ask(sql)?.one::<String>()) {
             self.reads = LogVersion::of_release(&release);
         }
     }
@@ -303,36 +299,25 @@ fn known(me: NodeId) -> Result<Option<Known>, Report> {
 
 /// The state of replication to a follower; `None` unless exactly one server of this name is streaming.
 fn stream_to(name: &str) -> Result<Option<Stream>, Report> {
-    let row = Spi::connect(|client| {
-        let rows = client.select(
-            "SELECT pg_catalog.count(*),
-                    pg_catalog.min(flush_lsn OPERATOR(pg_catalog.-) '0/0'::pg_catalog.pg_lsn)::bigint,
-                    pg_catalog.bool_and(sync_state OPERATOR(pg_catalog.=) 'sync')
-             FROM pg_catalog.pg_stat_replication
-             WHERE application_name OPERATOR(pg_catalog.=) $1
-               AND state OPERATOR(pg_catalog.=) 'streaming'",
-            Some(1),
-            &[name.into()],
-        )?;
-        rows.first().get_three::<i64, i64, bool>()
-    })?;
-    let (Some(1), Some(flushed), Some(is_named)) = row else { return Ok(None) };
+    let rows = query::select::<(Option<i64>, Option<bool>)>(
+        "SELECT (flush_lsn - '0/0'::pg_lsn)::bigint, sync_state = 'sync' FROM pg_stat_replication
+         WHERE application_name = $1 AND state = 'streaming'",
+        &[name.into()],
+    )?;
+    let [(Some(flushed), Some(is_named))] = rows[..] else { return Ok(None) };
     let is_waited_for = is_named && compat::do_commits_wait();
     Ok(Some(Stream { flushed: flushed as u64, is_waited_for }))
 }
 
+fn connect(standby: &Standby) -> Result<AutonomousConnection, Report> {
+    AutonomousConnection::to_server(&standby.connstr, "the standby", STANDBY_PROBE_TIMEOUT)
+}
+
 /// Fails unless the registered standby has the WAL that was confirmed in its name, which another server may have, too.
 fn check_has_received(standby: &Standby, confirmed: u64) -> Result<(), Report> {
-    let mut session = AutonomousConnection::open_session_within(
-        &standby.connstr,
-        "the standby",
-        STANDBY_PROBE_TIMEOUT,
-    )?;
-    let has_it = session.value(&format!(
-        "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0' >= {confirmed}
-                AND EXISTS (SELECT FROM pg_stat_wal_receiver)"
-    ))?;
-    if has_it == "t" {
+    let sql = "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0' >= $1
+                      AND EXISTS (SELECT FROM pg_stat_wal_receiver)";
+    if connect(standby)?.ask(RemoteQuery::new(sql, &[&confirmed]))?.optional()? == Some(true) {
         return Ok(());
     }
     Err(Report::new(
@@ -345,11 +330,8 @@ fn check_has_received(standby: &Standby, confirmed: u64) -> Result<(), Report> {
 /// Sets `synchronous_standby_names` as ALTER SYSTEM does; none for its default.
 #[allow(unsafe_code)]
 fn set_names(names: Option<&str>) -> Result<(), Report> {
-    let sql = match names {
-        Some(names) => format!(
-            "ALTER SYSTEM SET synchronous_standby_names TO {}",
-            pgrx::spi::quote_literal(names)
-        ),
+    let sql = match names.map(pgrx::spi::quote_literal) {
+        Some(names) => format!("ALTER SYSTEM SET synchronous_standby_names TO {names}"),
         None => "ALTER SYSTEM RESET synchronous_standby_names".to_owned(),
     };
     let sql = CString::new(sql).unwrap_or_default();
@@ -365,12 +347,9 @@ fn set_names(names: Option<&str>) -> Result<(), Report> {
 
 /// Ends the sessions of all clients but this one, in every database.
 pub fn end_clients() {
-    let ended = Spi::run(
-        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
-         WHERE backend_type OPERATOR(pg_catalog.=) 'client backend'
-           AND pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()",
-    );
-    if let Err(error) = ended {
-        warning!("shardman: could not end the sessions of clients: {error}");
+    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+               WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    if let Err(report) = query::update(sql, &[]) {
+        warning!("shardman: could not end the sessions of clients: {}", report.message);
     }
 }

@@ -12,6 +12,7 @@ use raft::{Request, Response};
 use super::promotion::incarnation_file_error;
 use super::{receiver, switchover};
 use crate::catalog::{Member, registry};
+use crate::jobs::errors::unknown_node;
 use crate::node::address::Address;
 use crate::node::incarnation;
 use crate::node::log_client::{self, propose, unexpected_answer};
@@ -125,7 +126,7 @@ fn is_asking(node: NodeId, name: &str, incarnation: i64) -> Result<bool, Report>
 /// Registers a standby, if it is one of that node.
 fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     let registry = registry()?;
-    let member = registry.member(node).ok_or_else(|| unknown(node))?;
+    let member = registry.member(node).ok_or_else(|| unknown_node(node))?;
     let connstr = Address::parse(connstr)?.encrypted_like(&member.connstr)?.for_the_log()?;
     let mut standby =
         AutonomousConnection::to_server(&connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
@@ -165,11 +166,6 @@ pub fn all() -> Result<Vec<(NodeId, NodeState, Standby)>, Report> {
         Response::Standbys(standbys) => Ok(standbys),
         _ => Err(unexpected_answer()),
     }
-}
-
-pub fn unknown(node: NodeId) -> Report {
-    let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
-    Report::new(code, format!("node {node} does not exist")).hint("Look at shardman.nodes.")
 }
 
 /// Converts an argument to a node id. A negative number becomes 0, which no node has.

@@ -5,12 +5,14 @@ use std::time::Instant;
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Standby};
 use cluster::{LogIndex, NodeId};
 use pg::Report;
+use pg::wait::{WaitEvent, wait_until};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::in_sync::end_clients;
-use super::sql::{all, unknown};
+use super::sql::all;
 use crate::catalog::{Member, registry};
+use crate::jobs::errors::unknown_node;
 use crate::node::identity::my_identity;
 use crate::node::log_client::{self, propose, unexpected_answer};
 use crate::node::{member_list, serving};
@@ -18,7 +20,7 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{
     STANDBY_COMMAND_TIMEOUT, SWITCHOVER_FENCE_DURATION, SWITCHOVER_LOG_WAIT_TIMEOUT,
-    SWITCHOVER_PROMOTION_TIMEOUT, SWITCHOVER_WAL_TIMEOUT,
+    SWITCHOVER_PROMOTION_TIMEOUT, SWITCHOVER_WAL_POLL_INTERVAL, SWITCHOVER_WAL_TIMEOUT,
 };
 
 /// Fences the node's server and waits until its standby is promoted.
@@ -45,7 +47,7 @@ pub fn fail_over(node: NodeId) -> Result<(), Report> {
 }
 
 fn node_and_standby(node: NodeId) -> Result<(Member, Standby), Report> {
-    let member = registry()?.member(node).cloned().ok_or_else(|| unknown(node))?;
+    let member = registry()?.member(node).cloned().ok_or_else(|| unknown_node(node))?;
     let refuse = |message: String, hint: &str| {
         let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
         Report::new(code, message).hint(hint)
@@ -97,7 +99,7 @@ fn check_majority_without(node: NodeId) -> Result<(), Report> {
     };
     let registry = registry()?;
     let is_up = |id: &&NodeId| {
-        // Nobody marks a witness down.
+        // A witness is never marked down.
         let answers =
             |member| AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT).is_ok();
         let member = registry.member(**id).filter(|member| member.id != node);
@@ -128,19 +130,19 @@ fn move_leadership_from(node: NodeId) -> Result<(), Report> {
 fn wait_until_received(standby: &Standby, written: i64) -> Result<(), Report> {
     let mut session =
         AutonomousConnection::to_server(&standby.connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
-    let begun = Instant::now();
     let has_all = "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
                 ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) $1::pg_catalog.numeric)";
-    while session.ask(RemoteQuery::new(has_all, &[&written]))?.optional()? != Some(true) {
-        if begun.elapsed() > SWITCHOVER_WAL_TIMEOUT {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-                "the standby does not receive what the node has written last",
-            )
-            .hint("Check the standby's lag in shardman.gv_stat_replication, and try again when it has caught up."));
-        }
+    let check =
+        || Ok(session.ask(RemoteQuery::new(has_all, &[&written]))?.optional()? == Some(true));
+    let (timeout, interval) = (SWITCHOVER_WAL_TIMEOUT, SWITCHOVER_WAL_POLL_INTERVAL);
+    if wait_until(WaitEvent::ReplicaApply, timeout, interval, check)? {
+        return Ok(());
     }
-    Ok(())
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "the standby does not receive what the node has written last",
+    )
+    .hint("Check the standby's lag in shardman.gv_stat_replication, and try again when it has caught up."))
 }
 
 fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {

@@ -13,12 +13,12 @@ use std::ffi::CString;
 use std::time::Duration;
 
 use cluster::TableId;
-use cluster::identifier::quote_identifier;
-use cluster::jobs::{Ending, IndexBuild, JobId};
+use cluster::identifier::{Qualified, quote_identifier};
+use cluster::jobs::{IndexBuild, JobId};
 use pg::relation::qualified_name;
 use pg::strings::text_of;
 use pg::wait::WaitEvent;
-use pg::{Report, syscache, transaction, wait};
+use pg::{Report, query, syscache, transaction, wait};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,6 @@ impl Kind for CreateIndex {
 
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         driving.run_everywhere(DROP)?;
-        debug_assert!(matches!(driving.ending(), Some(Ending::Failed | Ending::Canceled)));
         Ok(Next::Finished(String::new()))
     }
 
@@ -193,22 +192,15 @@ impl CreateIndex {
         let Some(columns) = found else { return Ok(()) };
         let Some(table) = registry()?.replicated(self.0.table) else { return Ok(()) };
         // SAFETY: all names are C strings that outlive the calls, and the results are copied at once.
-        let (schema, chosen) = unsafe {
+        let chosen = unsafe {
             let namespace = pg_sys::get_rel_namespace(table.rel);
             let columns = CString::new(columns).unwrap_or_default();
-            let chosen = pg_sys::ChooseRelationName(
-                pg_sys::get_rel_name(table.rel),
-                columns.as_ptr(),
-                c"idx".as_ptr(),
-                namespace,
-                false,
-            );
-            (text_of(pg_sys::get_namespace_name(namespace)), text_of(chosen))
+            let (name, label) = (pg_sys::get_rel_name(table.rel), c"idx".as_ptr());
+            text_of(pg_sys::ChooseRelationName(name, columns.as_ptr(), label, namespace, false))
         };
-        let name = self.0.name.clone().unwrap_or(chosen);
-        let (schema, built) = (quote_identifier(&schema), quote_identifier(&built));
-        let name = quote_identifier(&name);
-        jobs::run_as(owner, &format!("ALTER INDEX {schema}.{built} RENAME TO {name}"))
+        let name = quote_identifier(self.0.name.as_ref().unwrap_or(&chosen));
+        let built = Qualified(&syscache::schema_name_of(table.rel), &built).to_string();
+        jobs::run_as(owner, &format!("ALTER INDEX {built} RENAME TO {name}"))
     }
 
     fn parent(&self) -> Result<pg_sys::Oid, Report> {
@@ -223,11 +215,8 @@ impl CreateIndex {
     }
 
     fn indexes_of_parent(&self) -> Result<Vec<u32>, Report> {
-        let found = Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(indexrelid) FROM pg_catalog.pg_index
-             WHERE indrelid OPERATOR(pg_catalog.=) $1",
-            &[self.parent()?.into()],
-        )?;
+        let sql = "SELECT array_agg(indexrelid) FROM pg_index WHERE indrelid = $1";
+        let found = query::get_one::<Vec<pg_sys::Oid>>(sql, &[self.parent()?.into()])?;
         Ok(found.unwrap_or_default().into_iter().map(pg_sys::Oid::to_u32).collect())
     }
 
@@ -236,11 +225,9 @@ impl CreateIndex {
     fn parent_has_index(&self, is_same_node: bool, before: &[u32]) -> Result<bool, Report> {
         let now = self.indexes_of_parent()?;
         for index in now.iter().filter(|index| !is_same_node || !before.contains(index)) {
-            let described = Spi::get_one_with_args::<String>(
-                "SELECT shardman.describe_index($1)",
-                &[pg_sys::Oid::from(*index).into()],
-            )?;
-            let found = || syscache::relation_name(pg_sys::Oid::from(*index));
+            let (index, sql) = (pg_sys::Oid::from(*index), "SELECT shardman.describe_index($1)");
+            let described = Spi::get_one_with_args::<String>(sql, &[index.into()])?;
+            let found = || syscache::relation_name(index);
             let has_name = self.0.name.as_ref().is_none_or(|name| found() == *name);
             let is_same = |it: String| {
                 it.starts_with("CREATE UNIQUE ") == self.0.is_unique

@@ -127,7 +127,7 @@ impl ReplaceNode {
         }))
     }
 
-    /// Finds the nodes for [`Survey::out_of_sync`]. It asks nobody if all `partitions` have their replica in sync.
+    /// Finds the nodes for [`Survey::out_of_sync`]. It asks no node if all `partitions` have their replica in sync.
     fn out_of_sync(
         &self,
         metadata: &Metadata,

@@ -23,16 +23,14 @@ pub struct Leaf {
 
 /// This node's leaves of a table, or their subpartitions, by name, or its copy; none if the table is gone.
 pub fn leaves_of(table: TableId) -> Result<Vec<Leaf>, Report> {
-    let rows = select_pairs(
-        "SELECT c.relname::pg_catalog.text, pg_catalog.format('%I.%I', n.nspname, c.relname)
+    let sql = "SELECT c.relname::pg_catalog.text, pg_catalog.format('%I.%I', n.nspname, c.relname)
          FROM shardman.sharded_table AS t
               CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
               JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
          WHERE t.table_id OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.=) 'r'
-         ORDER BY 1",
-        table.0 as i64,
-    )?;
+         ORDER BY 1";
+    let rows = transaction::in_transaction(|| rows::select(sql, &[(table.0 as i64).into()]))?;
     let leaf =
         |(name, qualified): (String, String)| Some(Leaf { label: Some(label(&name)?), qualified });
     let leaves: Vec<_> = rows.into_iter().filter_map(leaf).collect();
@@ -60,18 +58,16 @@ fn label(name: &str) -> Option<String> {
 /// The qualified and quoted name of a replicated table; `None` if the table is not replicated, or is gone.
 pub fn copy_of(table: TableId) -> Result<Option<String>, Report> {
     transaction::in_transaction(|| {
-        let rel = registry()?.replicated(table).map(|table| table.rel);
-        Ok(rel.map(qualified_name))
+        Ok(registry()?.replicated(table).map(|it| qualified_name(it.rel)))
     })
 }
 
 /// Indexes of this node's leaves of a table that are no parts of an index of
 /// the parent, or those of its replicas or its copy, by name.
 pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
-    let rows = select_pairs(
+    let sql =
         "SELECT x.relname::pg_catalog.text,
-                CASE WHEN d.indisvalid AND d.indisready THEN 't' ELSE 'f' END
-                    OPERATOR(pg_catalog.||) n.nspname::pg_catalog.text
+                n.nspname::pg_catalog.text, d.indisvalid AND d.indisready
          FROM (SELECT i.relid
                FROM shardman.sharded_table AS t
                     CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
@@ -87,14 +83,9 @@ pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
               JOIN pg_catalog.pg_class AS x ON x.oid OPERATOR(pg_catalog.=) d.indexrelid
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) x.relnamespace
          WHERE NOT x.relispartition
-         ORDER BY 1",
-        table.0 as i64,
-    )?;
-    let index = |(name, rest): (String, String)| LooseIndex {
-        name,
-        is_valid: rest.starts_with('t'),
-        schema: rest.get(1..).unwrap_or_default().to_owned(),
-    };
+         ORDER BY 1";
+    let rows = transaction::in_transaction(|| rows::select(sql, &[(table.0 as i64).into()]))?;
+    let index = |(name, schema, is_valid)| LooseIndex { name, schema, is_valid };
     Ok(rows.into_iter().map(index).collect())
 }
 
@@ -116,8 +107,4 @@ pub fn leaf_indexes_of(index: &str) -> Result<Vec<String>, Report> {
 /// Drops an index concurrently, whether it is valid or not.
 pub fn drop_loose_index(index: &LooseIndex) -> Result<(), Report> {
     top_level::run(&format!("DROP INDEX CONCURRENTLY IF EXISTS {}", index.qualified()))
-}
-
-fn select_pairs(query: &str, table: i64) -> Result<Vec<(String, String)>, Report> {
-    transaction::in_transaction(|| rows::select(query, &[table.into()]))
 }

@@ -20,6 +20,7 @@ use cluster::jobs::JobKind;
 use cluster::rebalance::Pin;
 
 use crate::jobs::kind::Kind;
+use distribute_table::DistributeTable;
 
 /// The implementation of a kind of job.
 pub fn implementation_of(kind: &JobKind) -> Box<dyn Kind> {
@@ -31,22 +32,13 @@ pub fn implementation_of(kind: &JobKind) -> Box<dyn Kind> {
             Box::new(tablespace::CreateTablespace { name, owner, location, options })
         }
         JobKind::DropTablespace { name } => Box::new(tablespace::DropTablespace { name }),
-        JobKind::MovePartition { group, partition, source, destination, .. } => {
-            let stays = false;
-            Box::new(move_partition::MovePartition { group, partition, source, destination, stays })
-        }
-        JobKind::CreateReplica { group, partition, source, destination, .. } => {
-            let stays = true;
+        JobKind::MovePartition { group, partition, source, destination, .. }
+        | JobKind::CreateReplica { group, partition, source, destination, .. } => {
+            let stays = matches!(kind, JobKind::CreateReplica { .. });
             Box::new(move_partition::MovePartition { group, partition, source, destination, stays })
         }
         JobKind::DistributeTable { node, relation, columns, num_parts, stays } => {
-            Box::new(distribute_table::DistributeTable {
-                node,
-                relation,
-                columns,
-                num_parts,
-                stays,
-            })
+            Box::new(DistributeTable { node, relation, columns, num_parts, stays })
         }
         JobKind::PinPartition { group, partition, node, is_alone, before, .. } => {
             let pin = Pin { group, partition, node, is_alone };

@@ -62,14 +62,8 @@ impl MovePartition {
     }
 
     fn relocation(&self, driving: &JobDriver) -> Relocation {
-        Relocation {
-            job: driving.job().id.0 as i64,
-            group: self.group,
-            partition: self.partition,
-            source: self.source,
-            destination: self.destination,
-            stays: self.stays,
-        }
+        let MovePartition { group, partition, source, destination, stays } = *self;
+        Relocation { job: driving.job().id.0 as i64, group, partition, source, destination, stays }
     }
 }
 

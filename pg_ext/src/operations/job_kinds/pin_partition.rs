@@ -16,23 +16,17 @@ pub struct PinPartition {
     pub before: Option<Pin>,
 }
 
-impl PinPartition {
-    fn moves() -> Rebalance {
-        Rebalance(RebalanceGoal::default())
-    }
-}
-
 impl Kind for PinPartition {
     fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         // Only the first step sets the pin: a user may have removed it since.
         if driving.job().state.is_empty() {
             transaction::in_transaction(|| record_pin(&self.pin))?;
         }
-        Self::moves().step(driving)
+        Rebalance(RebalanceGoal::default()).step(driving)
     }
 
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         transaction::in_transaction(|| restore_pin(&self.pin, self.before.as_ref()))?;
-        Self::moves().clean_up(driving)
+        Rebalance(RebalanceGoal::default()).clean_up(driving)
     }
 }

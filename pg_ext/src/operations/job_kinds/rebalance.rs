@@ -64,7 +64,7 @@ impl Kind for Rebalance {
                     for (number, one) in moves {
                         // If this step is repeated, the same key yields the same job.
                         let key = format!("{}{began} {number}", key_of(driving.job().id));
-                        let job = self.job_of(&one)?;
+                        let job = job_of(&one)?;
                         let job = jobs::submit_as(job, key, owner.clone(), one.destination)?;
                         campaign.begun(number, job);
                     }
@@ -88,18 +88,10 @@ impl Kind for Rebalance {
     }
 }
 
-impl Rebalance {
-    fn job_of(&self, one: &PlannedMove) -> Result<JobKind, Report> {
-        let part_name =
-            transaction::in_transaction(|| lookup::part_name(one.group, one.partition))?;
-        Ok(JobKind::MovePartition {
-            part_name,
-            group: one.group,
-            partition: one.partition,
-            source: one.source,
-            destination: one.destination,
-        })
-    }
+fn job_of(one: &PlannedMove) -> Result<JobKind, Report> {
+    let PlannedMove { group, partition, source, destination, .. } = *one;
+    let part_name = transaction::in_transaction(|| lookup::part_name(group, partition))?;
+    Ok(JobKind::MovePartition { part_name, group, partition, source, destination })
 }
 
 /// Describes a move that did not happen, and why.

@@ -1,6 +1,5 @@
 //! Rebuilds a table with another distribution while it is in use.
 
-use crate::transfer::ChangeSource;
 use std::time::Instant;
 
 use cluster::jobs::{Job, JobKind, JobStatus, Present, Redistribution};
@@ -16,6 +15,7 @@ use crate::jobs::kind::{Kind, Next};
 use crate::jobs::{RunningTask, is_transient};
 use crate::node::identity::my_identity;
 use crate::timeouts::{JOB_LOG_WAIT_TIMEOUT, REDISTRIBUTION_REPLICA_POLL_INTERVAL};
+use crate::transfer::ChangeSource;
 
 const WATCH: &str = "watch";
 const COPY: &str = "copy";
@@ -75,7 +75,9 @@ impl Kind for Redistribute {
                     }
                     wait_for_replicas(driving, &online)?;
                     CapturedKeys { driving, online: &online }.catch_up(CatchUpGoal::ShortRound)?;
-                    self.switch(&online, &shape, &keys)?;
+                    let since = transaction::in_transaction(|| online.switch(&shape, &keys))?;
+                    let (waited, table) = (since.elapsed().as_millis(), &self.0.relation);
+                    log!("shardman: others waited {waited} ms for table {table} to be switched");
                 }
                 keys.iter().try_for_each(ForeignKey::validate)?;
                 // The cutover drops replicas that cannot follow one of its statements.
@@ -181,16 +183,6 @@ impl Redistribute {
                 .set_message(&format!("waits for replicas of the new table: {missing} missing"))?;
             driving.wait_for_log(REDISTRIBUTION_REPLICA_POLL_INTERVAL)?;
         }
-    }
-
-    fn switch(&self, online: &Online<'_>, shape: &str, keys: &[ForeignKey]) -> Result<(), Report> {
-        let since = transaction::in_transaction(|| online.switch(shape, keys))?;
-        log!(
-            "shardman: others waited {} ms for table {} to be switched",
-            since.elapsed().as_millis(),
-            self.0.relation
-        );
-        Ok(())
     }
 }
 

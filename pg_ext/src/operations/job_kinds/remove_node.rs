@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::promotion::{choose, partitions_of, replicas_on};
 use crate::catalog::{queries, registry};
 use crate::jobs::driver::JobDriver;
+use crate::jobs::errors::unknown_node;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::submit;
 use crate::node::identity::my_identity;
@@ -53,7 +54,8 @@ impl Kind for RemoveNode {
     fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         match driving.state::<State>()? {
             State::Beginning => {
-                let record = driving.metadata().node(self.node).ok_or_else(|| self.unknown())?;
+                let record =
+                    driving.metadata().node(self.node).ok_or_else(|| unknown_node(self.node))?;
                 let (connstr, name) = (record.connstr.clone(), record.name.clone());
                 if driving.active_nodes().iter().all(|node| *node == self.node) {
                     let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
@@ -258,12 +260,6 @@ impl RemoveNode {
         }
         Ok(())
     }
-
-    fn unknown(&self) -> Report {
-        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
-        Report::new(code, format!("node {} does not exist", self.node))
-            .hint("Look at shardman.nodes.")
-    }
 }
 
 /// Refuses to remove a node that holds partitions.
@@ -300,11 +296,7 @@ fn rm_node(id: i32, force: bool) -> i64 {
 /// Submits the job that removes a node.
 pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
     let registry = registry()?;
-    let Some(member) = registry.member(node) else {
-        let code = PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT;
-        return Err(Report::new(code, format!("node {node} does not exist"))
-            .hint("Look at shardman.nodes."));
-    };
+    let member = registry.member(node).ok_or_else(|| unknown_node(node))?;
     if !force {
         // Refuse early; the job checks again.
         check_empty(node, &member.name)?;

@@ -1,7 +1,7 @@
 //! A restore point of all nodes, under a name of its own for each try.
 
 use pg::rows::Required;
-use pg::{Report, transaction};
+use pg::{Report, query, transaction};
 use pgrx::prelude::*;
 
 use crate::jobs::driver::JobDriver;
@@ -14,8 +14,9 @@ pub struct CreateRestorePoint;
 impl Kind for CreateRestorePoint {
     fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let name = transaction::in_transaction(|| {
-            let name = Spi::get_one::<String>(
-                "SELECT pg_catalog.to_char(pg_catalog.clock_timestamp() AT TIME ZONE 'UTC', '\"shardman_\"YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"')",
+            let name = query::get_one::<String>(
+                "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', '\"shardman_\"YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"')",
+                &[],
             )?;
             name.required("the name of the restore point")
         })?;

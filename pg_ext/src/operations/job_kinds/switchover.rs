@@ -23,13 +23,6 @@ pub struct RelieveNode {
     pub node: NodeId,
 }
 
-/// Partitions that are still on the node.
-struct Left {
-    all: i64,
-    /// How many of the partitions should have replicas.
-    with_replicas: i64,
-}
-
 impl Kind for RelieveNode {
     fn step(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let node = self.node;
@@ -41,17 +34,17 @@ impl Kind for RelieveNode {
         }
         let begun = Instant::now();
         let left = loop {
-            let replica_nodes = in_sync(driving, node);
-            let left = transaction::in_transaction(|| {
+            let replica_nodes = driving.metadata().in_sync_replica_nodes(node);
+            let (left, with_replicas) = transaction::in_transaction(|| {
                 self.hand_over(&replica_nodes)?;
                 self.partitions_left()
             })?;
             let timeout = SWITCHOVER_REPLICA_SYNC_TIMEOUT.saturating_sub(begun.elapsed());
-            if left.with_replicas == 0 || timeout.is_zero() {
-                break left.all;
+            if with_replicas == 0 || timeout.is_zero() {
+                break left;
             }
             driving.set_message("waits for replicas to be in sync")?;
-            while in_sync(driving, node) == replica_nodes
+            while driving.metadata().in_sync_replica_nodes(node) == replica_nodes
                 && begun.elapsed() < SWITCHOVER_REPLICA_SYNC_TIMEOUT
             {
                 driving.wait_for_log(timeout)?;
@@ -62,10 +55,6 @@ impl Kind for RelieveNode {
             left => format!("{left} partitions without a replica in sync are still on node {node}"),
         }))
     }
-}
-
-fn in_sync(driving: &JobDriver, node: NodeId) -> Vec<NodeId> {
-    driving.metadata().in_sync_replica_nodes(node)
 }
 
 impl RelieveNode {
@@ -99,7 +88,8 @@ impl RelieveNode {
         promote(&chosen)
     }
 
-    fn partitions_left(&self) -> Result<Left, Report> {
+    /// How many partitions are still on the node, and how many of those should have replicas.
+    fn partitions_left(&self) -> Result<(i64, i64), Report> {
         let (all, with_replicas) = Spi::get_two_with_args::<i64, i64>(
             "SELECT pg_catalog.count(*), pg_catalog.count(l.group_id)
              FROM shardman.sharded_table AS t
@@ -109,7 +99,6 @@ impl RelieveNode {
              WHERE p.node_id OPERATOR(pg_catalog.=) $1",
             &[(self.node.0 as i32).into()],
         )?;
-        let (all, with_replicas) = all.zip(with_replicas).required("the number of partitions")?;
-        Ok(Left { all, with_replicas })
+        all.zip(with_replicas).required("the number of partitions")
     }
 }

@@ -2,7 +2,7 @@
 
 use cluster::NodeId;
 use cluster::identifier::quote_identifier;
-use pg::{Report, strings, transaction};
+use pg::{Report, query, strings, transaction};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 use serde::{Deserialize, Serialize};
@@ -132,10 +132,9 @@ fn drop_tablespace(name: &str) -> Result<String, Report> {
 /// Where this node's tablespace of that name is.
 fn location_of(name: &str) -> Result<Option<String>, Report> {
     transaction::in_transaction(|| {
-        Ok(Spi::get_one_with_args::<String>(
-            "SELECT (SELECT pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace
-                     WHERE spcname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
+        query::get_one::<String>(
+            "SELECT (SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = $1::name)",
             &[name.into()],
-        )?)
+        )
     })
 }

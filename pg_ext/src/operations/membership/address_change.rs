@@ -32,7 +32,7 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
     }
     let connstr = address.for_the_log()?;
     if let Some(member) = member {
-        check_who_answers(member, &connstr)?;
+        check_server_at(member, &connstr)?;
     }
     propose(MetadataCommand::SetAddress { node, connstr: connstr.clone() })?;
     member_list::wait_for_catalogs(
@@ -68,7 +68,7 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
 }
 
 /// Refuses an address where something else answers than a server of that node, and options that its running server does not meet.
-fn check_who_answers(member: &Member, connstr: &str) -> Result<(), Report> {
+fn check_server_at(member: &Member, connstr: &str) -> Result<(), Report> {
     match connect(member, connstr) {
         Err(report) if is_unreachable(&report) => {
             let (old, new) = (Address::parse(&member.connstr)?, Address::parse(connstr)?);

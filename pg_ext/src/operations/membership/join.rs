@@ -201,11 +201,8 @@ fn check_managed_roles(
     const MANAGED: &str = "SELECT rolname::pg_catalog.text FROM shardman.users";
     let ours =
         Spi::get_one::<Vec<String>>(&format!("SELECT ARRAY({MANAGED})"))?.unwrap_or_default();
-    let Some(role) =
-        newcomer.ask(MANAGED)?.all::<String>()?.into_iter().find(|it| !ours.contains(it))
-    else {
-        return Ok(());
-    };
+    let theirs: Vec<String> = newcomer.ask(MANAGED)?.all()?;
+    let Some(role) = theirs.iter().find(|it| !ours.contains(it)) else { return Ok(()) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("cannot add the server at {}", address.without_user()),
@@ -292,10 +289,8 @@ fn copy_schema(
     })?;
     // Roles come before the tables that they own.
     for statement in managed_roles()? {
-        session.apply(
-            &current_user(),
-            &NodeCommand::Run { statement, settings: Vec::new(), is_partial: true },
-        )?;
+        let command = NodeCommand::Run { statement, settings: Vec::new(), is_partial: true };
+        session.apply(&current_user(), &command)?;
     }
     let objects = belongings.before_tables;
     session
@@ -339,19 +334,17 @@ fn copy_schema(
         made.map_err(misses(format!("table {}", qualified_name(table.rel))))?;
     }
     // Tables may reference tables that come later.
-    for table in registry.replicated_tables() {
-        let foreign_keys = definition_of_replicated(table)?.foreign_keys;
-        if !foreign_keys.is_empty() {
-            let command = NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys };
-            session.apply(&owner_name(table.rel), &command)?;
+    let mut add_keys = |table, rel, foreign_keys: Vec<_>| match foreign_keys.is_empty() {
+        true => Ok(()),
+        false => {
+            session.apply(&owner_name(rel), &NodeCommand::AddForeignKeys { table, foreign_keys })
         }
+    };
+    for table in registry.replicated_tables() {
+        add_keys(table.table_id, table.rel, definition_of_replicated(table)?.foreign_keys)?;
     }
     for table in registry.tables() {
-        let foreign_keys = definition_of(table)?.foreign_keys;
-        if !foreign_keys.is_empty() {
-            let command = NodeCommand::AddForeignKeys { table: table.table_id, foreign_keys };
-            session.apply(&owner_name(table.rel), &command)?;
-        }
+        add_keys(table.table_id, table.rel, definition_of(table)?.foreign_keys)?;
     }
     for (group, count) in replica_levels::levels()? {
         session.apply(&current_user(), &NodeCommand::WantReplicas { group, count })?;
@@ -424,12 +417,9 @@ fn wait_until_active_everywhere(
 ) -> Result<(), Report> {
     member_list::wait_until_active(node)?;
     for (name, session) in others {
+        let sql = "SELECT 1 FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1 AND state OPERATOR(pg_catalog.=) 'active'";
         member_list::wait_for_catalogs(
-            || {
-                let sql = "SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
-                let state = session.ask(RemoteQuery::new(sql, &[&node]))?.optional::<String>()?;
-                Ok(state.is_some_and(|state| state == "active"))
-            },
+            || Ok(!session.ask(RemoteQuery::new(sql, &[&node]))?.is_empty()),
             &format!("node \"{name}\" to take notice of the new member"),
         )?;
     }

@@ -7,10 +7,10 @@ use cluster::jobs::JobId;
 use cluster::metadata::{self, Decided, NodeRecord, Survivor, Unrestorable, restore};
 use cluster::redistribution::job_of_schema;
 use cluster::{ClusterId, Identity, LogIndex, NodeId, row_log};
-use pg::Report;
 use pg::json::to_json;
 use pg::relation::qualified_name;
 use pg::rows::Required;
+use pg::{Report, query};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -232,30 +232,26 @@ pub fn survivor() -> Result<Survivor, Report> {
 
 fn last_job() -> Result<Option<JobId>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let job = Spi::get_one::<i64>("SELECT pg_catalog.max(id) FROM (
+    let job = query::get_one::<i64>(
+        "SELECT max(id) FROM (
              SELECT job_id FROM shardman.move UNION ALL
-             SELECT pg_catalog.substring(relname::pg_catalog.text, '^(?:shard|copy)_.*_job([0-9]{1,12})$')::pg_catalog.int8
-             FROM pg_catalog.pg_class) AS jobs(id)")?;
+             SELECT substring(relname::text, '^(?:shard|copy)_.*_job([0-9]{1,12})$')::int8
+             FROM pg_class) AS jobs(id)",
+        &[],
+    )?;
     Ok(job.map(|job| JobId(job as u64)))
 }
 
 fn redistributions() -> Result<Vec<(JobId, String)>, Report> {
-    let json = Spi::get_one::<String>(
-        "SELECT pg_catalog.json_agg(ARRAY[nspname, pg_catalog.pg_get_userbyid(nspowner)])::pg_catalog.text FROM pg_catalog.pg_namespace",
-    )?;
-    let schemas: Vec<(String, String)> =
-        serde_json::from_str(&json.required("the list of schemas")?).map_err(unreadable)?;
-    Ok(schemas
-        .into_iter()
-        .filter_map(|(name, owner)| Some((job_of_schema(&name)?, owner)))
-        .collect())
+    let sql = "SELECT nspname::text, pg_get_userbyid(nspowner)::text FROM pg_namespace";
+    let schemas = query::select::<(String, String)>(sql, &[])?.into_iter();
+    Ok(schemas.filter_map(|(name, owner)| Some((job_of_schema(&name)?, owner))).collect())
 }
 
 fn row_logs() -> Result<Vec<(row_log::RowLogId, row_log::RowLogPosition)>, Report> {
-    let json = Spi::get_one::<String>(
-        "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(log_id, position)), '[]')::pg_catalog.text
-         FROM (SELECT log_id, pg_catalog.max(position) AS position FROM shardman.row_log_applied GROUP BY log_id) AS l",
-    )?;
+    let json = query::get_one::<String>(
+        "SELECT coalesce(json_agg(json_build_array(log_id, position)), '[]')::text
+         FROM (SELECT log_id, max(position) AS position FROM shardman.row_log_applied GROUP BY log_id) AS l", &[])?;
     serde_json::from_str(&json.required("the list of row logs")?).map_err(unreadable)
 }
 

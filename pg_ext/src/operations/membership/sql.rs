@@ -114,11 +114,8 @@ fn version_info() -> TableIterator<
     (name!(library, String), name!(catalog, Option<String>), name!(cluster, Option<String>)),
 > {
     // Not by `Spi`, which assigns a transaction id: nodes ask their standbys, too.
-    let catalog = queries::look_up::<String>(
-        "SELECT extversion FROM pg_catalog.pg_extension
-         WHERE extname OPERATOR(pg_catalog.=) 'shardman'",
-        &[],
-    );
+    let sql = "SELECT extversion FROM pg_extension WHERE extname = 'shardman'";
+    let catalog = queries::look_up_pinned::<String>(sql, &[]);
     let cluster = match log_client::try_ask(&Request::Metadata) {
         Ok(Ok(Response::Metadata { metadata, .. })) => Some(metadata.version().release().into()),
         _ => None,

@@ -4,21 +4,15 @@ use cluster::rebalance::Relocation;
 use pg::Report;
 use pgrx::prelude::*;
 
-use super::cutover::subpartitions;
+use super::cutover::relations_of;
 use crate::catalog::ActingAs;
-use crate::partitions::lookup::leaves;
 
 /// The age from which on a transaction is reported. Younger ones will probably end soon.
 const MIN_BLOCKER_AGE: &str = "1 s";
 
 /// The local holders of locks on the move's tables, for which the cutover has to wait.
 pub fn holders_of_locks(relocation: &Relocation) -> Result<Vec<String>, Report> {
-    let leaves = leaves(relocation)?;
-    let rels: Vec<_> = leaves
-        .iter()
-        .flat_map(|leaf| [leaf.parent, leaf.oid])
-        .chain(subpartitions(&leaves)?)
-        .collect();
+    let rels = relations_of(relocation)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     // A prepared transaction has no process; its own id is a lock of the same owner.
     list(
@@ -42,7 +36,7 @@ pub fn holders_of_locks(relocation: &Relocation) -> Result<Vec<String>, Report> 
                   JOIN pg_catalog.pg_prepared_xacts AS p
                        ON p.transaction OPERATOR(pg_catalog.=) x.transactionid
              WHERE h.pid IS NULL)",
-        Some(rels),
+        rels,
     )
 }
 
@@ -56,13 +50,13 @@ pub fn old_transactions() -> Result<Vec<String>, Report> {
              WHERE backend_xid IS NOT NULL AND pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()),
          prepared AS (
              SELECT gid, owner, prepared FROM pg_catalog.pg_prepared_xacts)",
-        None,
+        Vec::new(),
     )
 }
 
 /// Describes the long transactions in the queries `old` and `prepared` of `with`, oldest first. Their statements are
 /// omitted, since readers of the job's message may lack the privilege to see them.
-fn list(with: &str, rels: Option<Vec<pg_sys::Oid>>) -> Result<Vec<String>, Report> {
+fn list(with: &str, rels: Vec<pg_sys::Oid>) -> Result<Vec<String>, Report> {
     let found = Spi::get_one_with_args::<Vec<String>>(
         &format!(
             "{with}
@@ -77,7 +71,7 @@ fn list(with: &str, rels: Option<Vec<pg_sys::Oid>>) -> Result<Vec<String>, Repor
              WHERE since OPERATOR(pg_catalog.<)
                    (pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) '{MIN_BLOCKER_AGE}'::pg_catalog.interval)"
         ),
-        &[rels.unwrap_or_default().into()],
+        &[rels.into()],
     )?;
     Ok(found.unwrap_or_default())
 }

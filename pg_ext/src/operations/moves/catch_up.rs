@@ -2,14 +2,15 @@
 
 use std::collections::HashMap;
 
-use cluster::rebalance::{CaughtUp, Change, CopiedSnapshot, Lsn, Malformed, Relocation, decode};
+use cluster::rebalance::{CaughtUp, Change, CopiedSnapshot, Lsn, Relocation, decode};
 use cluster::sharding::MOVING_SCHEMA;
 use fdw::session::{self, CopyOut};
 use pg::Report;
+use pg::query::{self, Access, Query};
 use pg::rows::parse_first;
 use pgrx::prelude::*;
 
-use super::destination::{MATCHES_KEY, key, terminate_writers};
+use super::destination::{key, terminate_writers};
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
 use crate::partitions::lookup::{Leaf, leaves, owner_of};
@@ -67,10 +68,8 @@ pub fn catch_up(relocation: &Relocation, is_last: bool) -> Result<CaughtUp, Repo
     let now = ask("SELECT pg_catalog.pg_current_wal_insert_lsn()::pg_catalog.text", &[])?;
     let now = read_position(&now)?;
     let behind = now.0.saturating_sub(reached.0).max(behind);
-    Spi::run_with_args(
-        &format!(
-            "UPDATE shardman.move SET applied = $3::pg_catalog.pg_lsn, behind = $4 WHERE {MATCHES_KEY}"
-        ),
+    query::update(
+        "UPDATE shardman.move SET applied = $3::pg_lsn, behind = $4 WHERE group_id = $1 AND pnum = $2",
         &[group, partition, reached.to_string().into(), (behind as i64).into()],
     )?;
     Ok(CaughtUp { applied: reached, behind, changes: round.changes, is_all })
@@ -88,17 +87,14 @@ fn check_deferred_keys() -> Result<(), Report> {
 }
 
 fn state(relocation: &Relocation) -> Result<(String, Lsn), Report> {
-    Spi::connect_mut(|client| {
-        let query = format!(
-            "SELECT snapshot, coalesce(applied, '0/0')::pg_catalog.text FROM shardman.move
-             WHERE {MATCHES_KEY} FOR UPDATE"
-        );
-        let mut rows = client.update(&query, None, &key(relocation))?;
-        let row = rows.next().ok_or_else(|| registration_lost(relocation))?;
-        let snapshot = row.get::<String>(1)?.ok_or_else(|| damaged("snapshot"))?;
-        let applied = row.get::<String>(2)?.unwrap_or_default();
-        Ok((snapshot, applied.parse().map_err(|()| damaged("position"))?))
-    })
+    let sql = "SELECT snapshot, coalesce(applied, '0/0')::text FROM shardman.move
+               WHERE group_id = $1 AND pnum = $2 FOR UPDATE";
+    let (snapshot, applied): (Option<String>, String) =
+        Query::Pinned(sql).run(Access::Write, &key(relocation), |rows| {
+            rows.typed().next().ok_or_else(|| registration_lost(relocation))?
+        })?;
+    let snapshot = snapshot.ok_or_else(|| damaged("snapshot"))?;
+    Ok((snapshot, applied.parse().map_err(|()| damaged("position"))?))
 }
 
 /// Transactions being applied.
@@ -165,11 +161,7 @@ fn read(line: &str) -> Result<Change, Report> {
     let digit = |byte: u8| (byte as char).to_digit(16).map(|d| d as u8);
     let bytes = digits.chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?));
     let bytes = bytes.collect::<Option<Vec<u8>>>().ok_or_else(|| damaged("change"))?;
-    decode(&bytes).map_err(malformed)
-}
-
-fn malformed(error: Malformed) -> Report {
-    damaged("change").detail(error.to_string())
+    decode(&bytes).map_err(|error| damaged("change").detail(error.to_string()))
 }
 
 /// The error for a replica build whose registration a schema change has deleted. The job then starts again.

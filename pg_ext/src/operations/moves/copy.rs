@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::ffi::{c_int, c_void};
+use std::ptr::{null, null_mut};
 
 use cluster::identifier::quote_identifier;
 use cluster::rebalance::{CopiedSnapshot, Relocation};
@@ -9,10 +10,10 @@ use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA};
 use fdw::session::{self, CopyOut, Remote};
 use pg::lists::list_of;
 use pg::strings::string_node;
-use pg::{OrRaise, Report, rows};
+use pg::{OrRaise, Report, query, rows};
 use pgrx::prelude::*;
 
-use super::destination::{MATCHES_KEY, key, lock_row, terminate_writers};
+use super::destination::{key, lock_row, terminate_writers};
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
 use crate::partitions::lookup::{Leaf, leaves, owner_of};
@@ -41,10 +42,8 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         for leaf in &leaves {
             let table = find_by_name(MOVING_SCHEMA, &leaf.name).ok_or_else(|| gone(leaf))?;
             terminate_writers(table)?;
-            Spi::run(&format!(
-                "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE",
-                leaf.within(MOVING_SCHEMA)
-            ))?;
+            let name = leaf.within(MOVING_SCHEMA);
+            Spi::run(&format!("LOCK TABLE {name} IN SHARE ROW EXCLUSIVE MODE"))?;
             tables.push(table);
         }
     }
@@ -72,10 +71,10 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     source.query("SELECT shardman.move_forward($1, '0/0')", &[Some(&relocation.name())])?;
     lock_row(relocation)?;
     let [group, partition] = key(relocation);
-    Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE {MATCHES_KEY}"),
+    query::update(
+        "UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE group_id = $1 AND pnum = $2",
         &[group, partition, snapshot.into(), (rows as i64).into()],
-    )?)
+    )
 }
 
 /// Copies the rows of one leaf into `table`, and returns their number.
@@ -87,11 +86,9 @@ fn copy_leaf(
 ) -> Result<u64, Report> {
     let (columns, from) = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        let columns = Spi::get_one_with_args::<Vec<String>>(
-            "SELECT pg_catalog.array_agg(attname::pg_catalog.text ORDER BY attnum)
-             FROM pg_catalog.pg_attribute
-             WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0
-               AND NOT attisdropped AND attgenerated OPERATOR(pg_catalog.=) ''",
+        let columns = query::get_one::<Vec<String>>(
+            "SELECT array_agg(attname::text ORDER BY attnum) FROM pg_attribute
+             WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated = ''",
             &[table.into()],
         )?
         .unwrap_or_default();
@@ -107,12 +104,9 @@ fn copy_leaf(
     // Checks and generated columns are the owner's code.
     let _acting = ActingAs::restricted(owner_of(leaf.parent)?);
     INPUT.set(Some(Input { from, data: Vec::new(), taken: 0, pace: *pace }));
-    let leftover = Leftover;
+    let _leftover = Leftover;
     let rows = copy_from(table, &columns)?;
-    if let Some(input) = INPUT.with_borrow(|input| input.as_ref().map(|input| input.pace)) {
-        *pace = input;
-    }
-    drop(leftover);
+    *pace = INPUT.take().map_or(*pace, |input| input.pace);
     Ok(rows)
 }
 
@@ -125,34 +119,20 @@ impl Drop for Leftover {
     }
 }
 
-/// COPY FROM, without PostgreSQL's check of privileges on leaves, which nobody has.
+/// COPY FROM, without PostgreSQL's check of privileges on leaves, which no role has.
 #[allow(unsafe_code)]
 fn copy_from(table: pg_sys::Oid, columns: &[String]) -> Result<u64, Report> {
     const LOCK: c_int = pg_sys::RowExclusiveLock as c_int;
     // SAFETY: the calls follow the order of PostgreSQL's COPY; the list holds String nodes of palloc'd names.
     unsafe {
-        let state = pg_sys::make_parsestate(std::ptr::null_mut());
+        let state = pg_sys::make_parsestate(null_mut());
         let relation = pg_sys::table_open(table, LOCK);
-        pg_sys::addRangeTableEntryForRelation(
-            state,
-            relation,
-            LOCK,
-            std::ptr::null_mut(),
-            false,
-            false,
-        );
+        pg_sys::addRangeTableEntryForRelation(state, relation, LOCK, null_mut(), false, false);
         let names = list_of(columns.iter().map(|column| string_node(column.as_bytes())));
         let copy = with_base_types(table, || {
-            pg_sys::BeginCopyFrom(
-                state,
-                relation,
-                std::ptr::null_mut(),
-                std::ptr::null(),
-                false,
-                Some(next_bytes),
-                names,
-                std::ptr::null_mut(),
-            )
+            let (filter, file, options) = (null_mut(), null(), null_mut());
+            let source: pg_sys::copy_data_source_cb = Some(next_bytes);
+            pg_sys::BeginCopyFrom(state, relation, filter, file, false, source, names, options)
         })?;
         let rows = pg_sys::CopyFrom(copy);
         pg_sys::EndCopyFrom(copy);

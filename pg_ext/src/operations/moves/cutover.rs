@@ -9,10 +9,10 @@ use cluster::ddl::DroppedReplicas;
 use cluster::jobs::JobId;
 use cluster::rebalance::{MoveCommand, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
-use pg::{Report, syscache};
+use pg::{Report, query, syscache};
 use pgrx::prelude::*;
 
-use super::destination::{MATCHES_KEY, key};
+use super::destination::key;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, move_partition, queries, ranges};
@@ -39,7 +39,11 @@ pub fn apply(command: &MoveCommand) -> Result<(), Report> {
         }
         MoveCommand::Forget(relocation) => forget(relocation),
         MoveCommand::GetReady(relocation) => leaves(relocation).map(drop),
-        MoveCommand::Lock { relocation, timeout_ms } => lock(relocation, *timeout_ms),
+        MoveCommand::Lock { relocation, timeout_ms } => lock_all(
+            relations_of(relocation)?.into_iter(),
+            *timeout_ms,
+            pg_sys::AccessExclusiveLock,
+        ),
         MoveCommand::Switch(relocation) => cut_over(relocation, MOVING_SCHEMA, me),
     }
 }
@@ -58,42 +62,33 @@ pub fn apply_promotion(relocation: &Relocation) -> Result<(), Report> {
 
 fn register(relocation: &Relocation) -> Result<(), Report> {
     range_limits::refuse_move(relocation.group)?;
-    let [group, partition] = key(relocation);
+    let Relocation { job, group, partition, source, destination, .. } = *relocation;
     // Waits for a move before this one that is not finished here.
-    let at = Spi::get_one_with_args::<i32>(
-        &format!("SELECT (SELECT node_id FROM shardman.placement WHERE {MATCHES_KEY} FOR UPDATE)"),
-        &[group, partition],
+    let at = query::get_one::<i32>(
+        "SELECT (SELECT node_id FROM shardman.placement WHERE group_id = $1 AND pnum = $2 FOR UPDATE)",
+        &key(relocation),
     )?;
-    if at != Some(relocation.source.0 as i32) {
+    if at != Some(source.0 as i32) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!(
-                "partition {} of group {} is not on node {}",
-                relocation.partition, relocation.group, relocation.source
-            ),
+            format!("partition {partition} of group {group} is not on node {source}"),
         )
         .hint("Look at shardman.parts."));
     }
     let [group, partition] = key(relocation);
-    let other = Spi::get_one_with_args::<i64>(
+    let other = query::get_one::<i64>(
         "INSERT INTO shardman.move AS m (group_id, pnum, job_id, source, destination)
          VALUES ($1, $2, $3, $4, $5)
          ON CONFLICT (group_id, pnum) DO UPDATE SET job_id = m.job_id
          RETURNING m.job_id",
-        &[
-            group,
-            partition,
-            relocation.job.into(),
-            (relocation.source.0 as i32).into(),
-            (relocation.destination.0 as i32).into(),
-        ],
+        &[group, partition, job.into(), (source.0 as i32).into(), (destination.0 as i32).into()],
     )?;
     match other {
         Some(job) if job != relocation.job => Err(registered_by(JobId(job as u64), relocation)?),
-        _ if relocation.stays => Ok(Spi::run_with_args(
-            &format!("UPDATE shardman.move SET stays = true WHERE {MATCHES_KEY}"),
+        _ if relocation.stays => query::update(
+            "UPDATE shardman.move SET stays = true WHERE group_id = $1 AND pnum = $2",
             &key(relocation),
-        )?),
+        ),
         _ => Ok(()),
     }
 }
@@ -119,28 +114,20 @@ fn registered_by(other: JobId, relocation: &Relocation) -> Result<Report, Report
 
 fn forget(relocation: &Relocation) -> Result<(), Report> {
     let [group, partition] = key(relocation);
-    Ok(Spi::run_with_args(
-        &format!(
-            "DELETE FROM shardman.move WHERE {MATCHES_KEY} AND job_id OPERATOR(pg_catalog.=) $3"
-        ),
-        &[group, partition, relocation.job.into()],
-    )?)
+    let sql = "DELETE FROM shardman.move WHERE group_id = $1 AND pnum = $2 AND job_id = $3";
+    query::update(sql, &[group, partition, relocation.job.into()])
 }
 
-/// Locks the parents first, as every statement does, and then the leaves, which alone statements of other nodes lock.
-fn lock(relocation: &Relocation, timeout_ms: u32) -> Result<(), Report> {
-    let leaves = leaves(relocation)?;
-    let relations = leaves.iter().map(|leaf| leaf.parent).chain(leaves.iter().map(|leaf| leaf.oid));
-    lock_all(relations.chain(subpartitions(&leaves)?), timeout_ms, pg_sys::AccessExclusiveLock)
-}
-
-/// The tables below leaves that are divided into ranges. The action of a foreign key locks nothing above them.
-pub fn subpartitions(leaves: &[Leaf]) -> Result<Vec<pg_sys::Oid>, Report> {
-    let found = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1) ORDER BY 1)",
-        &[Vec::from_iter(leaves.iter().map(|leaf| leaf.oid)).into()],
+/// The tables that a cutover locks, in that order: the parents first, as every statement does; then the leaves, the
+/// only tables that other nodes' statements lock; then their subpartitions, above which a foreign key's action locks nothing.
+pub fn relations_of(relocation: &Relocation) -> Result<Vec<pg_sys::Oid>, Report> {
+    let (parents, leaves): (Vec<_>, Vec<_>) =
+        leaves(relocation)?.iter().map(|leaf| (leaf.parent, leaf.oid)).unzip();
+    let subpartitions = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = ANY ($1) ORDER BY 1)",
+        &[leaves.clone().into()],
     )?;
-    Ok(found.unwrap_or_default())
+    Ok([parents, leaves, subpartitions.unwrap_or_default()].concat())
 }
 
 fn cut_over(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Report> {
@@ -201,16 +188,14 @@ pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("the copy of partition {} is gone", leaf.name),
-        ));
+        )
+        .detail("The table that was to replace the partition does not exist on this node."));
     };
     let bound = Bound::of(leaf)?;
     let (copy, table) = (leaf.within(copies), leaf.within(LEAF_SCHEMA));
     end_index_builds(oid)?;
-    Spi::run(&format!(
-        "DROP FOREIGN TABLE {} {}",
-        leaf.within(REMOTE_SCHEMA),
-        drop_behaviour(copies)
-    ))?;
+    let foreign = leaf.within(REMOTE_SCHEMA);
+    Spi::run(&format!("DROP FOREIGN TABLE {foreign} {}", drop_behaviour(copies)))?;
     if find_by_name(copies, &leaf.finder()).is_some() {
         Spi::run(&format!("DROP INDEX {copies}.{}", leaf.finder()))?;
     }
@@ -227,9 +212,9 @@ pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
 
 /// Terminates the index builds on a replica. Their jobs continue on the promoted partition.
 fn end_index_builds(copy: pg_sys::Oid) -> Result<(), Report> {
-    Ok(Spi::run_with_args(
-        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_progress_create_index
-         WHERE relid OPERATOR(pg_catalog.=) $1 AND datname OPERATOR(pg_catalog.=) pg_catalog.current_database()",
+    query::update(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_progress_create_index
+         WHERE relid = $1 AND datname = current_database()",
         &[copy.into()],
-    )?)
+    )
 }

@@ -6,7 +6,7 @@ use cluster::rebalance::{
     Index, LeafDescription, ObservedDestination, Relocation, SourceDescription,
 };
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA};
-use pg::{Report, rows};
+use pg::{Report, query};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
@@ -28,10 +28,6 @@ pub fn key_of((group, partition): Place) -> [DatumWithOid<'static>; 2] {
     [(group.0 as i64).into(), i32::from(partition.0).into()]
 }
 
-/// The SQL condition that matches a partition whose [`key`] is in $1 and $2.
-pub const MATCHES_KEY: &str =
-    "group_id OPERATOR(pg_catalog.=) $1 AND pnum OPERATOR(pg_catalog.=) $2";
-
 /// Locks the job's row for a transaction that has locked tables. A change of the schema deletes the row
 /// of a replica that is being built and then waits for those tables. To wait for the row would be a
 /// deadlock, whose victim might be the user; so this fails with 55P03, and the job tries again.
@@ -39,10 +35,10 @@ pub fn lock_row(relocation: &Relocation) -> Result<(), Report> {
     if !relocation.stays {
         return Ok(());
     }
-    Ok(Spi::run_with_args(
-        &format!("SELECT FROM shardman.move WHERE {MATCHES_KEY} FOR NO KEY UPDATE NOWAIT"),
+    query::update(
+        "SELECT FROM shardman.move WHERE group_id = $1 AND pnum = $2 FOR NO KEY UPDATE NOWAIT",
         &key(relocation),
-    )?)
+    )
 }
 
 /// Reports how far the move has come on the destination.
@@ -54,10 +50,9 @@ pub fn observe(relocation: &Relocation) -> Result<ObservedDestination, Report> {
     // Made in one transaction: all or none, unless a user dropped one.
     let has_leaves = present > 0;
     let is_whole = present == leaves.len();
-    let query =
-        format!("SELECT snapshot IS NOT NULL, is_indexed FROM shardman.move WHERE {MATCHES_KEY}");
+    let sql = "SELECT snapshot IS NOT NULL, is_indexed FROM shardman.move WHERE group_id = $1 AND pnum = $2";
     // There is no row before the move is registered.
-    let found = rows::select::<(bool, bool)>(&query, &key(relocation))?.pop().unwrap_or_default();
+    let found = query::select::<(bool, bool)>(sql, &key(relocation))?.pop().unwrap_or_default();
     Ok(ObservedDestination {
         has_leaves,
         is_copied: is_whole && found.0,
@@ -80,10 +75,10 @@ pub fn make_leaves(relocation: &Relocation, description: &SourceDescription) -> 
     lock_row(relocation)?;
     forget_progress(relocation.place())?;
     let [group, partition] = key(relocation);
-    Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE {MATCHES_KEY}"),
+    query::update(
+        "UPDATE shardman.move SET bytes_total = $3, rows_total = $4 WHERE group_id = $1 AND pnum = $2",
         &[group, partition, bytes.into(), rows.into()],
-    )?)
+    )
 }
 
 fn described<'a>(
@@ -116,10 +111,8 @@ pub fn make_indexes(
         Spi::run(&format!("ANALYZE {}", leaf.within(MOVING_SCHEMA)))?;
     }
     lock_row(relocation)?;
-    Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET is_indexed = true WHERE {MATCHES_KEY}"),
-        &key(relocation),
-    )?)
+    let sql = "UPDATE shardman.move SET is_indexed = true WHERE group_id = $1 AND pnum = $2";
+    query::update(sql, &key(relocation))
 }
 
 /// Has indexes be made in a tablespace, if this node has one of that name.
@@ -183,36 +176,30 @@ fn drop_copies((group, partition): Place) -> Result<(), Report> {
 }
 
 fn forget_progress(place: Place) -> Result<(), Report> {
-    Ok(Spi::run_with_args(
-        &format!(
-            "UPDATE shardman.move
+    query::update(
+        "UPDATE shardman.move
              SET snapshot = NULL, applied = NULL, is_indexed = false, rows_copied = NULL, behind = NULL
-             WHERE {MATCHES_KEY}"
-        ),
+             WHERE group_id = $1 AND pnum = $2",
         &key_of(place),
-    )?)
+    )
 }
 
 /// Ends sessions that still fill a table for a driver that is gone.
 pub fn terminate_writers(table: pg_sys::Oid) -> Result<(), Report> {
-    Ok(Spi::run_with_args(
-        "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_locks
-         WHERE locktype OPERATOR(pg_catalog.=) 'relation' AND relation OPERATOR(pg_catalog.=) $1
-           AND mode OPERATOR(pg_catalog.<>) ALL ('{AccessShareLock,ShareUpdateExclusiveLock}')
-           AND pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()
-           AND database OPERATOR(pg_catalog.=)
-               (SELECT oid FROM pg_catalog.pg_database
-                WHERE datname OPERATOR(pg_catalog.=) pg_catalog.current_database())",
+    query::update(
+        "SELECT pg_terminate_backend(pid) FROM pg_locks
+         WHERE locktype = 'relation' AND relation = $1
+           AND mode <> ALL ('{AccessShareLock,ShareUpdateExclusiveLock}')
+           AND pid <> pg_backend_pid()
+           AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
         &[table.into()],
-    )?)
+    )
 }
 
 /// Records the phase of the move in `shardman.move`.
 pub fn record_phase(relocation: &Relocation, phase: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let [group, partition] = key(relocation);
-    Ok(Spi::run_with_args(
-        &format!("UPDATE shardman.move SET phase = $3 WHERE {MATCHES_KEY}"),
-        &[group, partition, phase.into()],
-    )?)
+    let sql = "UPDATE shardman.move SET phase = $3 WHERE group_id = $1 AND pnum = $2";
+    query::update(sql, &[group, partition, phase.into()])
 }

@@ -8,24 +8,25 @@ use cluster::NodeId;
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::{
     CatchUpGoal, CaughtUp, Lsn, MoveCommand, MoveWork, Observed, ObservedDestination, Relocation,
-    SourceDescription, Step, next_step,
+    Step, next_step,
 };
-use pg::json::{read_answer, to_json};
+use pg::json::to_json;
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
-use pg::{Report, wait};
+use pg::{Report, query, wait};
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 use serde::de::DeserializeOwned;
 
 use super::cutover;
 use super::cutover_timer::CutoverTimer;
-use super::destination::{MATCHES_KEY, key};
+use super::destination::key;
 use crate::catalog::{Member, forget_registry, registry, replica_levels};
 use crate::ddl::common::in_use::{group_is_gone, promoted_elsewhere};
+use crate::jobs::errors::unknown_node;
 use crate::node::identity::my_identity;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
 use crate::timeouts::{
@@ -64,14 +65,7 @@ impl<'a> Driver<'a> {
         let (source, destination) = in_transaction(|| {
             forget_registry();
             let registry = registry()?;
-            let member = |id: NodeId| {
-                registry.member(id).cloned().ok_or_else(|| {
-                    Report::new(
-                        PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
-                        format!("node {id} does not exist"),
-                    )
-                })
-            };
+            let member = |id| registry.member(id).cloned().ok_or_else(|| unknown_node(id));
             Ok((member(relocation.source)?, member(relocation.destination)?))
         })?;
         let (source, destination) = (open(&source)?, open(&destination)?);
@@ -92,16 +86,13 @@ impl<'a> Driver<'a> {
     }
 
     fn take_steps(&mut self) -> Result<bool, Report> {
-        let mut last = None;
+        let (relocation, mut last) = (self.relocation, None);
         loop {
             let observed = self.observe()?;
             let step = next_step(&observed);
-            let phase = phase_of(step);
             if last != Some(step) && observed.is_registered && step != Step::Register {
-                self.at_destination(&MoveWork::Note {
-                    relocation: self.relocation,
-                    phase: phase.to_owned(),
-                })?;
+                let phase = phase_of(step).to_owned();
+                self.at_destination(&MoveWork::Note { relocation, phase })?;
             }
             let previous = last.replace(step);
             match step {
@@ -119,13 +110,13 @@ impl<'a> Driver<'a> {
                     if previous != Some(Step::MakeSlot) {
                         self.make_slot()?;
                     }
-                    let (relocation, description) = (self.relocation, self.describe()?);
+                    let description = answer(&mut self.source, &MoveWork::Describe(relocation))?;
                     self.at_destination(&MoveWork::MakeLeaves { relocation, description })?;
                 }
                 Step::Discard => self.at_destination(&MoveWork::Discard(self.relocation))?,
                 Step::Copy => self.copy()?,
                 Step::MakeIndexes => {
-                    let (relocation, description) = (self.relocation, self.describe()?);
+                    let description = answer(&mut self.source, &MoveWork::Describe(relocation))?;
                     self.at_destination(&MoveWork::MakeIndexes { relocation, description })?;
                 }
                 Step::CatchUp => self.catch_up_and_cut_over()?,
@@ -153,11 +144,9 @@ impl<'a> Driver<'a> {
         let relocation = self.relocation;
         let (at, is_registered) = in_transaction(|| {
             let [group, partition] = key(&relocation);
-            let is_registered = Spi::get_one_with_args::<bool>(
-                &format!(
-                    "SELECT EXISTS (SELECT FROM shardman.move WHERE {MATCHES_KEY}
-                        AND job_id OPERATOR(pg_catalog.=) $3)"
-                ),
+            let is_registered = query::get_one::<bool>(
+                "SELECT EXISTS (SELECT FROM shardman.move WHERE group_id = $1 AND pnum = $2
+                        AND job_id = $3)",
                 &[group, partition, relocation.job.into()],
             )?;
             Ok((node_of(&relocation)?, is_registered == Some(true)))
@@ -172,10 +161,6 @@ impl<'a> Driver<'a> {
             return Err(promoted_elsewhere(at));
         }
         Ok(Observed { is_registered, is_there, source, destination })
-    }
-
-    fn describe(&mut self) -> Result<SourceDescription, Report> {
-        answer(&mut self.source, &MoveWork::Describe(self.relocation))
     }
 
     fn at_source(&mut self, work: &MoveWork) -> Result<(), Report> {
@@ -220,12 +205,9 @@ impl<'a> Driver<'a> {
     }
 
     fn copy(&mut self) -> Result<(), Report> {
-        let work = MoveWork::Copy(self.relocation);
-        self.destination.rows(&format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ; {}; COMMIT",
-            statement(&work)?
-        ))?;
-        Ok(())
+        let work = to_json(&MoveWork::Copy(self.relocation))?;
+        let sql = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT shardman.move_work($1); COMMIT";
+        self.destination.ask(RemoteQuery::new(sql, &[&work])).map(drop)
     }
 
     fn changes(&mut self) -> SlotChanges<'_> {
@@ -263,7 +245,7 @@ impl<'a> Driver<'a> {
                 Err(report) if can_retry_cutover(&report) => {
                     // Log each reason only once.
                     if last_logged.as_ref() != Some(&report.message) {
-                        log!("shardman: the switch of a move is tried again: {}", report.message);
+                        log!("shardman: the cutover of a move is retried: {}", report.message);
                     }
                     last_logged = Some(report.message);
                     timeout_ms = timeout_ms.saturating_mul(2).min(longest);
@@ -282,15 +264,15 @@ impl<'a> Driver<'a> {
         self.changes().catch_up(FEW_CHANGES)?;
         // The destination may wait for a schema change that waits for the source. No detector knows
         // that the two sessions belong together.
-        self.destination
-            .rows(&format!("SET lock_timeout = {}", MOVE_FINAL_CATCH_UP_TIMEOUT.as_millis()))?;
-        self.source.rows("BEGIN")?;
+        let lock_timeout = MOVE_FINAL_CATCH_UP_TIMEOUT.as_millis() as u64;
+        self.destination.ask(RemoteQuery::new("SET lock_timeout = $1", &[&lock_timeout]))?;
+        self.source.ask("BEGIN")?;
         let handed_over = self.hand_over(timeout_ms, name);
         if handed_over.is_err() {
             // A session that is lost has rolled back.
-            self.source.rows("ROLLBACK").ok();
+            self.source.ask("ROLLBACK").ok();
         }
-        handed_over.and(self.destination.rows("SET lock_timeout = 0"))?;
+        handed_over.and(self.destination.ask("SET lock_timeout = 0"))?;
         let (relocation, decisions) =
             (self.relocation, answer(&mut self.source, &MoveWork::Decisions)?);
         self.at_destination(&MoveWork::Complete { relocation, decisions })?;
@@ -304,7 +286,7 @@ impl<'a> Driver<'a> {
         self.changes().drain()?;
         self.at_destination(&MoveWork::Adopt { relocation, since })?;
         self.at_source(&MoveWork::AddToStream { relocation, name })?;
-        self.source.rows("COMMIT").map(drop)
+        self.source.ask("COMMIT").map(drop)
     }
 
     /// Runs the cutover, unless a promotion has taken the partition from the source. Users wait from the first lock to
@@ -357,7 +339,13 @@ impl SlotChanges<'_> {
     fn drain(mut self) -> Result<(), Report> {
         self.is_last = true;
         let goal = CatchUpGoal::Drained(MOVE_FINAL_CATCH_UP_TIMEOUT);
-        self.catch_up(goal)?.then_some(()).ok_or_else(too_late)
+        if self.catch_up(goal)? {
+            return Ok(());
+        }
+        let code = PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE;
+        Err(Report::new(code, "the last changes were not applied in time").hint(
+            "The job tries again by itself. If this repeats, reduce the writes to the partition.",
+        ))
     }
 }
 
@@ -418,39 +406,26 @@ fn all_others() -> Result<Vec<NodeId>, Report> {
     Ok(with_schema.map(|it| it.id).filter(|id| *id != me).collect())
 }
 
-fn too_late() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
-        "the last changes were not applied in time",
-    )
-    .hint("The job tries again by itself. If this repeats, reduce the writes to the partition.")
-}
-
 fn open(member: &Member) -> Result<AutonomousConnection, Report> {
-    let mut connection = in_transaction(|| {
-        AutonomousConnection::open_member_session(member)?.if_recognised(member)
-    })?;
+    let mut connection =
+        in_transaction(|| AutonomousConnection::to_member(member, None)?.if_recognised(member))?;
     // The connection check ends the work of a driver that has died.
     connection
-        .rows("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;
+        .ask("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;
     Ok(connection)
 }
 
 /// Runs a command on all nodes in one distributed transaction, under the DDL lock.
-fn everywhere(command: MoveCommand) -> Result<(), Report> {
+fn everywhere(mut command: MoveCommand) -> Result<(), Report> {
     in_transaction(|| {
         lock_ddl()?;
-        // We hold the DDL lock, so we know the last schema change decided before ours.
-        let after = schema_change::current().map(|(_, after)| after);
-        let command = match (command, after) {
-            (MoveCommand::Register { relocation, .. }, after) => {
-                if !relocation.stays {
-                    schema_change::need_every_member()?;
-                }
-                MoveCommand::Register { relocation, after }
+        if let MoveCommand::Register { relocation, after } = &mut command {
+            // Under the DDL lock, this node knows the last schema change that was decided.
+            *after = schema_change::current().map(|(_, after)| after);
+            if !relocation.stays {
+                schema_change::need_every_member()?;
             }
-            (other, _) => other,
-        };
+        }
         cutover::apply(&command)?;
         send::send_to_all(&NodeCommand::Move(command))
     })
@@ -494,18 +469,14 @@ fn phase_of(step: Step) -> &'static str {
     }
 }
 
-fn statement(work: &MoveWork) -> Result<String, Report> {
-    Ok(format!("SELECT shardman.move_work({})", quote_literal(to_json(work)?)))
-}
-
 /// Runs a step of a move on the node of `session`.
 pub fn run_work(session: &mut AutonomousConnection, work: &MoveWork) -> Result<(), Report> {
-    session.rows(&statement(work)?).map(drop)
+    session.call("move_work", &[&to_json(work)?]).map(drop)
 }
 
 fn answer<T: DeserializeOwned>(
     session: &mut AutonomousConnection,
     work: &MoveWork,
 ) -> Result<T, Report> {
-    read_answer(&session.value(&statement(work)?)?)
+    session.call("move_work", &[&to_json(work)?])?.json()
 }

@@ -6,10 +6,10 @@ use cluster::jobs::{JobId, JobKind, Jobs};
 use cluster::rebalance::Relocation;
 use cluster::sharding::{LeafName, MOVING_SCHEMA};
 use cluster::{PartitionNumber, TableId};
-use pg::Report;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
-use super::destination::{self, MATCHES_KEY, key_of};
+use super::destination::{self, key_of};
 use super::source;
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
@@ -20,19 +20,18 @@ pub type Place = (TableId, PartitionNumber);
 
 /// The partitions of which a row in `shardman.move`, a copy, a publication or a slot is left here.
 pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
-    let names = queries::look_up::<Vec<String>>(
-        "SELECT ARRAY(SELECT pg_catalog.concat($1, group_id, '_', pnum) FROM shardman.move
-                      UNION SELECT pubname::pg_catalog.text FROM pg_catalog.pg_publication
-                      UNION SELECT slot_name::pg_catalog.text FROM pg_catalog.pg_replication_slots
-                            WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database())",
+    let names = queries::look_up_pinned::<Vec<String>>(
+        "SELECT ARRAY(SELECT concat($1, group_id, '_', pnum) FROM shardman.move
+                      UNION SELECT pubname::text FROM pg_publication
+                      UNION SELECT slot_name::text FROM pg_replication_slots
+                            WHERE database = current_database())",
         &[Relocation::PREFIX.into()],
     )?;
     let mut places: BTreeSet<_> =
         names.iter().flatten().filter_map(|name| Relocation::place_of(name)).collect();
-    let copies = queries::look_up::<Vec<String>>(
-        "SELECT ARRAY(SELECT relname::pg_catalog.text FROM pg_catalog.pg_class
-                      WHERE relkind OPERATOR(pg_catalog.=) ANY ('{r,p}')
-                        AND relnamespace OPERATOR(pg_catalog.=) $1::pg_catalog.regnamespace)",
+    let copies = queries::look_up_pinned::<Vec<String>>(
+        "SELECT ARRAY(SELECT relname::text FROM pg_class WHERE relkind = ANY ('{r,p}')
+                        AND relnamespace = $1::regnamespace)",
         &[MOVING_SCHEMA.into()],
     )?;
     let registry = registry()?;
@@ -51,10 +50,8 @@ pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
 /// Whether no running job owns the leftovers of a partition. They belong to the registered job, or without one possibly
 /// to a job whose registration a schema change has deleted.
 fn is_abandoned(place: Place, jobs: &Jobs) -> Result<bool, Report> {
-    let registered = Spi::get_one_with_args::<i64>(
-        &format!("SELECT (SELECT job_id FROM shardman.move WHERE {MATCHES_KEY})"),
-        &key_of(place),
-    )?;
+    let sql = "SELECT (SELECT job_id FROM shardman.move WHERE group_id = $1 AND pnum = $2)";
+    let registered = query::get_one::<i64>(sql, &key_of(place))?;
     if let Some(job) = registered {
         return Ok(jobs.has_ended(JobId(job as u64)));
     }
@@ -69,16 +66,14 @@ fn is_abandoned(place: Place, jobs: &Jobs) -> Result<bool, Report> {
 pub fn clear(place: Place, current: impl FnOnce() -> Result<Jobs, Report>) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     // A job that is submitted or resumed from here on waits for this lock when it registers.
-    Spi::run_with_args(
-        &format!("SELECT FROM shardman.placement WHERE {MATCHES_KEY} FOR UPDATE"),
-        &key_of(place),
-    )?;
+    let sql = "SELECT FROM shardman.placement WHERE group_id = $1 AND pnum = $2 FOR UPDATE";
+    query::update(sql, &key_of(place))?;
     if !is_abandoned(place, &current()?)? {
         return Ok(());
     }
     source::clean_up(place)?;
     destination::discard(place)?;
-    Spi::run_with_args(&format!("DELETE FROM shardman.move WHERE {MATCHES_KEY}"), &key_of(place))?;
+    query::update("DELETE FROM shardman.move WHERE group_id = $1 AND pnum = $2", &key_of(place))?;
     let (group, partition) = place;
     log!("shardman: cleared away what a job has left of partition {partition} of group {group}");
     Ok(())

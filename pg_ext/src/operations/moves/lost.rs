@@ -95,22 +95,15 @@ fn lost_partitions(group: TableId) -> Result<Vec<Relocation>, Report> {
         load.entry(*node).and_modify(|count| *count += 1);
     }
     let mut lost = Vec::new();
-    for (number, source) in (0u16..).zip(placement) {
-        if registry.member(*source).is_some() {
+    for (number, &source) in (0u16..).zip(placement) {
+        if registry.member(source).is_some() {
             continue;
         }
         let least = load.iter_mut().min_by_key(|(node, count)| (**count, **node));
         let Some((destination, count)) = least else { break };
         *count += 1;
         let (partition, destination) = (PartitionNumber(number), *destination);
-        lost.push(Relocation {
-            job: 0,
-            group,
-            partition,
-            source: *source,
-            destination,
-            stays: false,
-        });
+        lost.push(Relocation { job: 0, group, partition, source, destination, stays: false });
     }
     Ok(lost)
 }

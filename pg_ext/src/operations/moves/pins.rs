@@ -51,8 +51,7 @@ unsafe fn pin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
     let node = active(&*registry()?, node)?.id;
     check(&Pin { group, partition, node, is_alone })?;
     let part_name = part_name(group, partition)?;
-    let before = pins()?.into_iter().find(|pin| (pin.group, pin.partition) == (group, partition));
-    let before = before.map(|pin| (pin.node, pin.is_alone));
+    let before = pin_of(group, partition)?.map(|pin| (pin.node, pin.is_alone));
     let kind = JobKind::PinPartition { part_name, group, partition, node, is_alone, before };
     Ok(pg_sys::Datum::from(submit_campaign(kind)?))
 }
@@ -116,7 +115,7 @@ pub fn restore_pin(pin: &Pin, before: Option<&Pin>) -> Result<(), Report> {
 /// Removes a partition's pin, if it has one, on all nodes.
 fn forget(group: TableId, partition: PartitionNumber) -> Result<(), Report> {
     lock_ddl()?;
-    if !pins()?.iter().any(|pin| (pin.group, pin.partition) == (group, partition)) {
+    if pin_of(group, partition)?.is_none() {
         return Ok(());
     }
     let partition = partition.0;
@@ -140,7 +139,7 @@ pub fn forget_pins_to(node: NodeId) -> Result<(), Report> {
 unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
     // SAFETY: the function is strict, and its first two arguments are a table and a key.
     let (group, partition) = unsafe { named(call)? };
-    if !pins()?.iter().any(|pin| (pin.group, pin.partition) == (group, partition)) {
+    if pin_of(group, partition)?.is_none() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
             format!("partition \"{}\" is not pinned", part_name(group, partition)?),
@@ -165,6 +164,10 @@ unsafe fn named(call: pg_sys::FunctionCallInfo) -> Result<(TableId, PartitionNum
     // SAFETY: the second argument of `call` is a key that is not null.
     let partition = unsafe { partition_of_key(&table, call, 1)? };
     Ok((table.group_id, partition))
+}
+
+fn pin_of(group: TableId, partition: PartitionNumber) -> Result<Option<Pin>, Report> {
+    Ok(pins()?.into_iter().find(|pin| (pin.group, pin.partition) == (group, partition)))
 }
 
 fn statement(pin: &Pin) -> String {

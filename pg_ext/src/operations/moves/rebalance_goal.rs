@@ -1,22 +1,23 @@
 //! Plans the moves that reach the goal of a rebalancing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use cluster::jobs::RebalanceGoal;
 use cluster::rebalance::{Balance, Group, PlannedMove, owed_to_pins, plan_around};
 use cluster::{NodeId, PartitionNumber, TableId};
-use pg::json::read_answer;
 use pg::wait::WaitEvent;
 use pg::{Report, wait};
 use pgrx::prelude::*;
 use serde::Deserialize;
 
 use super::pins::check_nothing_is_pinned;
-use crate::catalog::{self, Registry, queries, registry};
+use crate::catalog::{self, queries, registry};
 use crate::ddl::common::placement::pins;
-use crate::timeouts::{SHARD_MAP_AGREEMENT_POLL_INTERVAL, SHARD_MAP_AGREEMENT_TIMEOUT};
-use crate::txn::deadlock::Observers;
+use crate::rpc::observers::Observers;
+use crate::timeouts::{
+    SHARD_MAP_AGREEMENT_POLL_INTERVAL, SHARD_MAP_AGREEMENT_TIMEOUT, STATUS_QUERY_TIMEOUT,
+};
 
 /// A node's answer to `shardman.local_part_sizes()`.
 #[derive(Deserialize)]
@@ -34,7 +35,10 @@ pub fn plan_moves(wanted: &RebalanceGoal) -> Result<Vec<PlannedMove>, Report> {
     catalog::forget_registry();
     let stay = nodes_that_stay(wanted)?;
     let registry = registry()?;
-    let groups = groups(wanted, &registry);
+    let groups: BTreeSet<_> = match wanted.group {
+        Some(group) => [group].into(),
+        None => registry.tables().iter().map(|table| table.group_id).collect(),
+    };
     let groups: Vec<Group> = groups
         .into_iter()
         .map(|id| {
@@ -78,24 +82,14 @@ pub fn nodes_that_stay(wanted: &RebalanceGoal) -> Result<Vec<NodeId>, Report> {
     Ok(stay)
 }
 
-/// The ids of the colocation groups that the goal covers.
-fn groups(wanted: &RebalanceGoal, registry: &Registry) -> Vec<TableId> {
-    let mut groups: Vec<_> = match wanted.group {
-        Some(group) => vec![group],
-        None => registry.tables().iter().map(|table| table.group_id).collect(),
-    };
-    groups.sort_unstable();
-    groups.dedup();
-    groups
-}
-
 /// The size in bytes of each partition of each group, with indexes, once all nodes have the same shard map. A node that
 /// has not applied the last move would have a partition planned from its former place, or left out.
 fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
     let mut nodes = Observers::default();
     let deadline = Instant::now() + SHARD_MAP_AGREEMENT_TIMEOUT;
     loop {
-        let all = nodes.ask_all("SELECT shardman.local_part_sizes()::pg_catalog.text")?;
+        let sql = "SELECT shardman.local_part_sizes()::pg_catalog.text";
+        let all = nodes.ask::<LocalParts>(sql, STATUS_QUERY_TIMEOUT)?;
         if let Some(last_error) = all.errors.first() {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
@@ -107,8 +101,7 @@ fn sizes() -> Result<BTreeMap<(TableId, PartitionNumber), u64>, Report> {
         let registry = registry()?;
         let is_active = |node: NodeId| registry.member(node).is_some_and(|member| member.is_active);
         let answers = all.answers.iter().filter(|(node, _)| is_active(*node));
-        let answers = answers.map(|(_, answer)| read_answer(answer));
-        let answers = answers.collect::<Result<Vec<LocalParts>, _>>()?;
+        let answers: Vec<_> = answers.map(|(_, answer)| answer).collect();
         let sizes = answers.iter().flat_map(|answer| &answer.sizes);
         let sizes = sizes.map(|&(group, partition, bytes)| {
             Some(((TableId(group), PartitionNumber(partition)), bytes?))

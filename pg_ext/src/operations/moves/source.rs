@@ -7,7 +7,8 @@ use cluster::rebalance::{
 };
 use cluster::sharding::LEAF_SCHEMA;
 use pg::guc::with_settings;
-use pg::{OrRaise, Report, compat, rows};
+use pg::rows::Required;
+use pg::{OrRaise, Report, compat, query, rows};
 use pgrx::prelude::*;
 
 use super::leftovers::Place;
@@ -18,32 +19,23 @@ use crate::ha::replicas::replica_nodes_of;
 use crate::partitions::lookup::{Leaf, leaves, leaves_of};
 use crate::settings;
 use crate::transfer::{
-    create_slot, drop_slot, ensure_replica_identity, has_generated, lock_leftovers,
-    set_replica_identity, wait_for_running_transactions,
+    create_slot, drop_slot, ensure_replica_identity, has_generated, has_publication,
+    lock_leftovers, set_replica_identity, wait_for_running_transactions,
 };
 
 /// Reports how far the move has come on the source.
 pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let name = relocation.name();
-    let has_publication = Spi::get_one_with_args::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_catalog.pg_publication
-             WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name)",
-        &[name.as_str().into()],
-    )?;
-    Ok(ObservedSource {
-        has_publication: has_publication == Some(true),
-        has_slot: has_slot(&name)?,
-    })
+    Ok(ObservedSource { has_publication: has_publication(&name)?, has_slot: has_slot(&name)? })
 }
 
 /// Whether the slot keeps changes. One that is still being created is temporary. Assigns no
 /// transaction id, so that a slot can be created afterwards.
 fn has_slot(name: &str) -> Result<bool, Report> {
-    let found = queries::look_up::<bool>(
-        "SELECT true FROM pg_catalog.pg_replication_slots
-         WHERE slot_name OPERATOR(pg_catalog.=) $1::pg_catalog.name
-           AND wal_status OPERATOR(pg_catalog.<>) 'lost' AND NOT temporary AND confirmed_flush_lsn IS NOT NULL",
+    let found = queries::look_up_pinned::<bool>(
+        "SELECT true FROM pg_replication_slots WHERE slot_name = $1::name
+           AND wal_status <> 'lost' AND NOT temporary AND confirmed_flush_lsn IS NOT NULL",
         &[name.into()],
     )?;
     Ok(found.is_some())
@@ -101,44 +93,38 @@ pub fn describe(relocation: &Relocation) -> Result<SourceDescription, Report> {
     })
 }
 
+/// Must run under the pinned search path.
 fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
     let (bytes, rows) = Spi::get_two_with_args::<i64, i64>(
-        "SELECT pg_catalog.sum(pg_catalog.pg_table_size(c.oid))::pg_catalog.int8,
-                pg_catalog.sum(CASE WHEN c.reltuples OPERATOR(pg_catalog.>=) 0 THEN c.reltuples::pg_catalog.int8 END)::pg_catalog.int8
-         FROM pg_catalog.pg_partition_tree($1) AS t JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid
-         WHERE t.isleaf",
+        "SELECT sum(pg_table_size(c.oid))::int8,
+                sum(CASE WHEN c.reltuples >= 0 THEN c.reltuples::int8 END)::int8
+         FROM pg_partition_tree($1) AS t JOIN pg_class AS c ON c.oid = t.relid WHERE t.isleaf",
         &[leaf.oid.into()],
     )?;
     let indexes = rows::select::<(String, Option<String>, bool, Option<String>, Option<String>)>(
             // The definition of a primary key or unique constraint lacks the index's storage parameters.
-            "SELECT c.relname::pg_catalog.text,
-                    CASE WHEN c.reloptions IS NULL OR k.contype OPERATOR(pg_catalog.=) 'x' THEN pg_catalog.pg_get_constraintdef(k.oid)
-                         ELSE pg_catalog.regexp_replace(pg_catalog.pg_get_constraintdef(k.oid), '( DEFERRABLE)?( INITIALLY DEFERRED)?$',
-                                  pg_catalog.format(E' WITH (%s)\\\\&', pg_catalog.array_to_string(c.reloptions, ', '))) END,
+            "SELECT c.relname::text,
+                    CASE WHEN c.reloptions IS NULL OR k.contype = 'x' THEN pg_get_constraintdef(k.oid)
+                         ELSE regexp_replace(pg_get_constraintdef(k.oid), '( DEFERRABLE)?( INITIALLY DEFERRED)?$',
+                                  format(E' WITH (%s)\\\\&', array_to_string(c.reloptions, ', '))) END,
                     i.indisunique,
-                    pg_catalog.regexp_replace(pg_catalog.substr(pg_catalog.pg_get_indexdef(c.oid),
-                        pg_catalog.length('CREATE ' || CASE WHEN i.indisunique THEN 'UNIQUE ' ELSE '' END
-                                          || 'INDEX ' || pg_catalog.quote_ident(c.relname)) + 1), '^ ON ONLY ', ' ON '),
-                    (SELECT spcname::pg_catalog.text FROM pg_catalog.pg_tablespace WHERE oid OPERATOR(pg_catalog.=) c.reltablespace)
-             FROM pg_catalog.pg_index AS i
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.indexrelid
-                  LEFT JOIN pg_catalog.pg_constraint AS k ON k.conindid OPERATOR(pg_catalog.=) i.indexrelid
-                       AND k.conrelid OPERATOR(pg_catalog.=) i.indrelid
-                       AND k.contype OPERATOR(pg_catalog.=) ANY ('{p,u,x}')
-             WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisvalid
+                    regexp_replace(substr(pg_get_indexdef(c.oid),
+                        length('CREATE ' || CASE WHEN i.indisunique THEN 'UNIQUE ' ELSE '' END
+                                          || 'INDEX ' || quote_ident(c.relname)) + 1), '^ ON ONLY ', ' ON '),
+                    (SELECT spcname::text FROM pg_tablespace WHERE oid = c.reltablespace)
+             FROM pg_index AS i
+                  JOIN pg_class AS c ON c.oid = i.indexrelid
+                  LEFT JOIN pg_constraint AS k ON k.conindid = i.indexrelid
+                       AND k.conrelid = i.indrelid AND k.contype = ANY ('{p,u,x}')
+             WHERE i.indrelid = $1 AND i.indisvalid
              ORDER BY k.oid NULLS LAST, c.relname",
         &[leaf.oid.into()],
     )?;
     let indexes =
         indexes.into_iter().map(|(name, constraint, is_unique, definition, tablespace)| {
             // An index that is dropped concurrently has no definition.
-            Index {
-                name,
-                constraint,
-                is_unique,
-                definition: definition.unwrap_or_default(),
-                tablespace,
-            }
+            let definition = definition.unwrap_or_default();
+            Index { name, constraint, is_unique, definition, tablespace }
         });
     Ok(LeafDescription {
         name: leaf.name,
@@ -147,24 +133,6 @@ fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
         indexes: indexes.collect(),
         options: leaf.options,
     })
-}
-
-/// Forces what was committed before to disk, where the slot finds it, and
-/// returns the position of its end.
-#[allow(unsafe_code)]
-fn flush() -> Result<Lsn, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let lsn = Spi::get_one::<String>(
-        "SELECT pg_catalog.pg_logical_emit_message(false, 'shardman', '')::pg_catalog.text",
-    )?;
-    let lsn: Lsn = lsn.unwrap_or_default().parse().map_err(|()| unexpected_position())?;
-    // SAFETY: `lsn` is the end of a record that was just inserted.
-    unsafe { pg_sys::XLogFlush(lsn.0) };
-    Ok(lsn)
-}
-
-fn unexpected_position() -> Report {
-    Report::internal("could not read a WAL position")
 }
 
 /// Lets the slot forget what was applied, and makes it possible for decoding to
@@ -187,7 +155,14 @@ fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
     )?;
     // SAFETY: writes a WAL record, as the background writer does from time to time.
     unsafe { pg_sys::LogStandbySnapshot() };
-    flush()
+    // The slot finds earlier commits only once they are on disk.
+    let end = Spi::get_one::<String>(
+        "SELECT pg_catalog.pg_logical_emit_message(false, 'shardman', '')::pg_catalog.text",
+    )?;
+    let end: Lsn = end.and_then(|it| it.parse().ok()).required("the current WAL position")?;
+    // SAFETY: `end` is the end of a record that was just inserted.
+    unsafe { pg_sys::XLogFlush(end.0) };
+    Ok(end)
 }
 
 /// Removes publication and slot, and the replica identity of the leaves that are
@@ -199,11 +174,8 @@ pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
     drop_slot(&name)?;
     Spi::run(&format!("DROP PUBLICATION IF EXISTS {name}"))?;
     for leaf in leaves_of(group, partition)? {
-        let is_full = Spi::get_one_with_args::<bool>(
-            "SELECT relreplident OPERATOR(pg_catalog.=) 'f' FROM pg_catalog.pg_class
-             WHERE oid OPERATOR(pg_catalog.=) $1",
-            &[leaf.oid.into()],
-        )?;
+        let sql = "SELECT relreplident = 'f' FROM pg_class WHERE oid = $1";
+        let is_full = query::get_one::<bool>(sql, &[leaf.oid.into()])?;
         // The streams of replicas need the same replica identity.
         let is_free = find_by_name(LEAF_SCHEMA, &leaf.name).is_some()
             && replica_nodes_of(&leaf.name)?.is_empty();

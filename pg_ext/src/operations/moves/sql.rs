@@ -1,6 +1,7 @@
 //! The SQL-callable functions of moving.
 
 use cluster::jobs::{JobKind, RebalanceGoal};
+use cluster::rebalance::PlannedMove;
 use cluster::{LogIndex, NodeId};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -40,35 +41,26 @@ fn submit_move(part_name: &str, destination: i32, source: Option<i32>) -> Result
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("partition \"{part_name}\" is on node {at} already"),
-        ));
+        )
+        .hint("Choose another node. shardman.parts shows where each partition is."));
     }
     check_pins(group, partition, destination)?;
-    let id = jobs::submit(JobKind::MovePartition {
-        part_name: part_name.to_owned(),
-        group,
-        partition,
-        source: at,
-        destination,
-    })?;
-    Ok(id.0 as i64)
+    let part_name = part_name.to_owned();
+    let kind = JobKind::MovePartition { part_name, group, partition, source: at, destination };
+    Ok(jobs::submit(kind)?.0 as i64)
 }
 
 #[pg_extern(sql = false)]
 fn rebalance(relation: Option<&str>, by: Option<&str>) -> i64 {
-    let submitted = goal(relation, by).and_then(submit_rebalance);
-    submitted.or_raise()
+    goal(relation, by).and_then(submit_rebalance).or_raise()
 }
 
 #[pg_extern(sql = false)]
 fn drain_node(id: i32) -> i64 {
-    let submitted = || {
-        let registry = registry()?;
-        let node = active(&registry, id)?.id;
-        // Refused now rather than by a job.
-        nodes_that_stay(&without(node))?;
-        drain(node)
-    };
-    submitted().or_raise()
+    let node = active(&registry().or_raise(), id).or_raise().id;
+    // Refused now rather than by a job.
+    nodes_that_stay(&without(node)).or_raise();
+    drain(node).or_raise()
 }
 
 #[pg_extern(sql = false)]
@@ -76,12 +68,9 @@ fn drain_node_by(id: i32, promote: bool) -> i64 {
     if !promote {
         return drain_node(id);
     }
-    let submitted = || {
-        let node = active(&*registry()?, id)?.id;
-        check_nothing_is_pinned(node)?;
-        Ok::<_, Report>(jobs::submit(JobKind::RelieveNode { node })?.0 as i64)
-    };
-    submitted().or_raise()
+    let node = active(&registry().or_raise(), id).or_raise().id;
+    check_nothing_is_pinned(node).or_raise();
+    jobs::submit(JobKind::RelieveNode { node }).or_raise().0 as i64
 }
 
 /// Has all partitions of an active node moved to the others. Returns the job's id, for which this
@@ -152,37 +141,23 @@ fn rebalance_plan(
         name!(reason, String),
     ),
 > {
-    let rows = || -> Result<Vec<_>, Report> {
-        let goal = goal(relation, by)?;
-        let moves = plan_moves(&goal)?;
-        let mut rows = Vec::new();
-        for one in moves {
-            let registry = registry()?;
-            let held = |node: NodeId| {
-                let placement = registry.placement(one.group).unwrap_or_default();
-                placement.iter().filter(|at| **at == node).count()
-            };
-            let reason = match goal.by_size {
-                true => {
-                    format!("node {} holds more bytes than node {}", one.source, one.destination)
-                }
-                false => format!(
-                    "node {} holds {} partitions of the group, node {} holds {}",
-                    one.source,
-                    held(one.source),
-                    one.destination,
-                    held(one.destination)
-                ),
-            };
-            rows.push((
-                part_name(one.group, one.partition)?,
-                one.source.0 as i32,
-                one.destination.0 as i32,
-                one.bytes as i64,
-                reason,
-            ));
-        }
-        Ok(rows)
-    };
-    TableIterator::new(rows().or_raise())
+    let goal = goal(relation, by).or_raise();
+    let mut rows = Vec::new();
+    for one in plan_moves(&goal).or_raise() {
+        let PlannedMove { group, partition, source, destination, bytes, .. } = one;
+        let registry = registry().or_raise();
+        let placement = registry.placement(group).unwrap_or_default();
+        let held = |node: NodeId| placement.iter().filter(|at| **at == node).count();
+        let reason = match goal.by_size {
+            true => format!("node {source} holds more bytes than node {destination}"),
+            false => format!(
+                "node {source} holds {} partitions of the group, node {destination} holds {}",
+                held(source),
+                held(destination)
+            ),
+        };
+        let name = part_name(group, partition).or_raise();
+        rows.push((name, source.0 as i32, destination.0 as i32, bytes as i64, reason));
+    }
+    TableIterator::new(rows)
 }

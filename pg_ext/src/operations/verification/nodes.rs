@@ -100,10 +100,8 @@ impl Nodes {
     fn paced(&self, query: impl FnOnce() -> Result<Vec<Row>, Report>) -> Result<Vec<Row>, Report> {
         let start = Instant::now();
         let rows = query()?;
-        let end = start + start.elapsed().div_f64(self.effort);
-        while let left @ 1.. = end.saturating_duration_since(Instant::now()).as_millis() {
-            wait::pause(WaitEvent::Throttle, Duration::from_millis(left as u64));
-        }
+        let pause = start.elapsed().mul_f64(1.0 / self.effort - 1.0);
+        wait::sleep(WaitEvent::Throttle, Duration::from_millis(pause.as_millis() as u64));
         Ok(rows)
     }
 

@@ -8,7 +8,7 @@ use pgrx::prelude::*;
 use crate::catalog::ReplicatedTable;
 use crate::schema_change;
 use crate::tables::replicated::compare::{
-    BATCH_BYTES, bytes_of, each_row, local_rows, others, parts, remote_rows, replicated,
+    bytes_of, copy_rows, local_rows, others, parts, remote_rows, replicated,
 };
 use crate::tables::replicated::referrers::refuse_actions_of_repair;
 use crate::tables::replicated::ship::Outgoing;
@@ -105,21 +105,8 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
         outgoing.send(&mut bytes)?;
         // SAFETY: the table was locked by `replicated`.
         unsafe {
-            each_row(rel, &mut |writer, slot| {
-                let start = writer.bytes.len();
-                writer.bytes.push(Change::Present.code());
-                writer.key(slot)?;
-                if !is_due(&hexadecimal(&writer.bytes[start + 1..])) {
-                    writer.bytes.truncate(start);
-                    return Ok(());
-                }
-                writer.row(slot)?;
-                if writer.bytes.len() >= BATCH_BYTES {
-                    outgoing.send(&mut writer.bytes)?;
-                }
-                Ok(())
-            })
-            .and_then(|mut rest| outgoing.send(&mut rest))?;
+            let send = |batch: &mut Vec<u8>| outgoing.send(batch);
+            copy_rows(rel, None, Change::Present, |key, _| is_due(&hexadecimal(key)), send)?;
         }
         outgoing.wait()?;
     }
