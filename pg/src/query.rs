@@ -24,9 +24,12 @@ use crate::guc::with_settings;
 use crate::rows::{FromRow, Required, TextRow};
 use crate::transaction::isolation;
 
+/// The plans of one text, each with the types of its parameters.
+type Plans = Vec<(Vec<Oid>, SPIPlanPtr)>;
+
 thread_local! {
-    /// The plans of this backend, by their text and the types of their parameters.
-    static PLANS: RefCell<HashMap<(String, Vec<Oid>), SPIPlanPtr>> = RefCell::default();
+    /// The plans of this backend, by their text.
+    static PLANS: RefCell<HashMap<String, Plans>> = RefCell::default();
 }
 
 /// The rows of a pinned query, read with [`Access::Read`].
@@ -74,6 +77,13 @@ pub enum Access<'a> {
     /// Increments the command counter and sees what is committed now, also under REPEATABLE READ, except in parallel
     /// mode. A transaction id is assigned only if the statement writes.
     Latest,
+    /// Like `Latest`, but the snapshot is taken before the plan's locks at every isolation level.
+    /// It is an error in parallel mode.
+    Committed,
+    /// Like `Write`, but a transaction id is assigned only if the statement writes on this server.
+    Transaction,
+    /// Only reads, and sees what the running statement sees.
+    Active,
     /// Only reads, with the snapshot that the function returns once the statement is parsed.
     Snapshot(&'a dyn Fn() -> pg_sys::Snapshot),
 }
@@ -97,7 +107,12 @@ impl Access<'_> {
                 Access::Latest if is_outdated && !pg_sys::IsInParallelMode() => {
                     (pg_sys::GetLatestSnapshot(), false)
                 }
-                Access::Latest => (null_mut(), false),
+                Access::Latest | Access::Transaction => (null_mut(), false),
+                Access::Committed => {
+                    pg_sys::CommandCounterIncrement();
+                    (pg_sys::GetLatestSnapshot(), false)
+                }
+                Access::Active => (null_mut(), true),
                 Access::Snapshot(snapshot) => (snapshot(), true),
             }
         }
@@ -134,10 +149,13 @@ impl Query<'_> {
                     !is_read_only,
                     0,
                 ))?;
-                take(&pg_sys::SPI_tuptable.as_ref().map_or(Rows::NONE, |table| Rows {
-                    columns: table.tupdesc,
-                    tuples: std::slice::from_raw_parts(table.vals, table.numvals as usize),
-                }))
+                let mut rows =
+                    Rows { columns: null_mut(), tuples: &[], count: pg_sys::SPI_processed };
+                if let Some(table) = pg_sys::SPI_tuptable.as_ref() {
+                    rows.columns = table.tupdesc;
+                    rows.tuples = std::slice::from_raw_parts(table.vals, table.numvals as usize);
+                }
+                take(&rows)
             });
             pg_sys::SPI_finish();
             taken
@@ -156,25 +174,33 @@ impl Query<'_> {
             Query::Unpinned(text) => (text, true),
             Query::Uncached(text) => (text, false),
         };
-        let mut key =
-            (text.to_owned(), arguments.iter().map(DatumWithOid::oid).collect::<Vec<_>>());
-        if is_cached && let Some(plan) = PLANS.with_borrow(|plans| plans.get(&key).copied()) {
+        let types = || arguments.iter().map(DatumWithOid::oid);
+        let find = |plans: &HashMap<String, Plans>| {
+            let found =
+                plans.get(text)?.iter().find(|(known, _)| types().eq(known.iter().copied()));
+            found.map(|(_, plan)| *plan)
+        };
+        if is_cached && let Some(plan) = PLANS.with_borrow(find) {
             return Ok(plan);
         }
         let failed = || {
             Report::internal("could not prepare a query").detail(text.escape_debug().to_string())
         };
-        let text = CString::new(text).map_err(|_| failed())?;
+        let source = CString::new(text).map_err(|_| failed())?;
         let options = if is_cached { pg_sys::CURSOR_OPT_GENERIC_PLAN as i32 } else { 0 };
-        let (count, types) = (key.1.len() as i32, key.1.as_mut_ptr());
+        let (count, mut types) = (arguments.len() as i32, Vec::from_iter(types()));
         // SAFETY: `types` has `count` elements, which SPI copies.
-        let plan = unsafe { pg_sys::SPI_prepare_cursor(text.as_ptr(), count, types, options) };
+        let plan = unsafe {
+            pg_sys::SPI_prepare_cursor(source.as_ptr(), count, types.as_mut_ptr(), options)
+        };
         // SAFETY: SPI has just returned the plan. Once kept, it lives as long as the backend.
         if plan.is_null() || is_cached && unsafe { pg_sys::SPI_keepplan(plan) } != 0 {
             return Err(failed());
         }
         if is_cached {
-            PLANS.with_borrow_mut(|plans| plans.insert(key, plan));
+            PLANS.with_borrow_mut(|plans| {
+                plans.entry(text.to_owned()).or_default().push((types, plan))
+            });
         }
         Ok(plan)
     }
@@ -184,10 +210,31 @@ impl Query<'_> {
 pub struct Rows<'a> {
     columns: pg_sys::TupleDesc,
     tuples: &'a [pg_sys::HeapTuple],
+    /// How many rows the statement has returned or changed.
+    pub count: u64,
 }
 
 impl Rows<'_> {
-    const NONE: Self = Rows { columns: null_mut(), tuples: &[] };
+    /// The type of a column, counted from 1; `None` if there is no row.
+    #[allow(unsafe_code)]
+    pub fn column_type(&self, column: i32) -> Option<Oid> {
+        // SAFETY: a result with rows has a descriptor, and SPI checks the column's number.
+        self.tuples.first().map(|_| unsafe { pg_sys::SPI_gettypeid(self.columns, column) })
+    }
+
+    /// For each row, a function from a column's number, counted from 1, to its value in SPI's memory; `None` is NULL.
+    #[allow(unsafe_code)]
+    pub fn datums(&self) -> impl Iterator<Item = impl Fn(i32) -> Option<Datum>> {
+        self.tuples.iter().map(move |tuple| {
+            move |column| {
+                let mut is_null = true;
+                // SAFETY: `columns` describes each of the tuples, and SPI checks the column's number.
+                let value =
+                    unsafe { pg_sys::SPI_getbinval(*tuple, self.columns, column, &mut is_null) };
+                (!is_null).then_some(value)
+            }
+        })
+    }
 
     /// The rows as values of `R`. A column of another type is an error.
     #[allow(unsafe_code)]
