@@ -1,6 +1,7 @@
 //! What runs when rows change: replicated tables, row logs, unique and foreign keys across nodes, sequences and
 //! triggers.
 
+mod calls;
 mod portable;
 pub mod range_ctids;
 pub mod references;

@@ -100,3 +100,17 @@ impl Column {
         .hint("Cast the value to text and back to tsquery.")
     }
 }
+
+/// A value as text. In the transmission modes, that means the same on every node.
+///
+/// # Safety
+/// A value of this type that is not null.
+#[allow(unsafe_code)]
+pub unsafe fn print(kind: pg_sys::Oid, value: pg_sys::Datum) -> String {
+    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
+    // SAFETY: the type's own output function is called with the value, and returns a C string.
+    unsafe {
+        pg_sys::getTypeOutputInfo(kind, &raw mut output, &raw mut is_varlena);
+        text_of(pg_sys::OidOutputFunctionCall(output, value))
+    }
+}

@@ -7,12 +7,15 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::ffi::{CStr, c_void};
+use std::ffi::c_void;
 
+use pg::functions::own_function;
 use pg::lists::{cells, list_of};
+use pg::rows::Required;
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
+use super::calls::{entry_at, make_call};
 use crate::catalog::relation::is_leaf_schema;
 
 /// An offset on a page of 8 kB needs 9 bits of 16.
@@ -92,23 +95,15 @@ pub unsafe fn disambiguate_ctids(query: *mut pg_sys::Query) -> Result<(), Report
         if !has_partitioned_leaf(query) {
             return Ok(());
         }
+        let find = |name, types| own_function(name, types).required("a function for ctids");
         let mut names = Rewriter {
-            place: find_function(c"place", &[pg_sys::OIDOID, pg_sys::TIDOID]),
-            ctid_of_place: find_function(c"ctid_of_place", &[pg_sys::TIDOID]),
+            place: find(c"place", &[pg_sys::OIDOID, pg_sys::TIDOID])?,
+            ctid_of_place: find(c"ctid_of_place", &[pg_sys::TIDOID])?,
             queries: Vec::new(),
         };
         mutate(query.cast(), (&raw mut names).cast());
     }
     Ok(())
-}
-
-fn find_function(name: &CStr, arguments: &[pg_sys::Oid]) -> pg_sys::Oid {
-    // SAFETY: a list of two strings in the current context; what is missing raises.
-    unsafe {
-        let names =
-            [c"shardman", name].map(|part| pg_sys::makeString(pg_sys::pstrdup(part.as_ptr())));
-        pg_sys::LookupFuncName(list_of(names), arguments.len() as i32, arguments.as_ptr(), false)
-    }
 }
 
 /// SAFETY: `query` is valid.
@@ -142,7 +137,7 @@ unsafe extern "C-unwind" fn mutate(
     if node.is_null() {
         return node;
     }
-    // SAFETY: `context` is a Names; casts follow the tags.
+    // SAFETY: `context` is a Rewriter; casts follow the tags.
     unsafe {
         let names = context.cast::<Rewriter>();
         match (*node).type_ {
@@ -183,9 +178,7 @@ impl Rewriter {
             let Some(query) = around.and_then(|at| self.queries.get(at)) else { return false };
             i32::from((*variable).varattno) == pg_sys::SelfItemPointerAttributeNumber
                 && (*variable).varno > 0
-                && is_partitioned_leaf(
-                    pg_sys::list_nth((**query).rtable, (*variable).varno - 1).cast(),
-                )
+                && is_partitioned_leaf(entry_at((**query).rtable, (*variable).varno as u32))
         }
     }
 
@@ -199,7 +192,7 @@ impl Rewriter {
             (*table).varattno = pg_sys::TableOidAttributeNumber as i16;
             (*table).varattnosyn = (*table).varattno;
             (*table).vartype = pg_sys::OIDOID;
-            make_call(self.place, list_of([table, ctid]))
+            make_call(self.place, pg_sys::TIDOID, list_of([table, ctid]))
         }
     }
 
@@ -218,17 +211,9 @@ impl Rewriter {
                 return None;
             }
             let found: *mut pg_sys::OpExpr = pg_sys::copyObjectImpl(compared.cast()).cast();
-            let value = make_call(self.ctid_of_place, list_of([value]));
+            let value = make_call(self.ctid_of_place, pg_sys::TIDOID, list_of([value]));
             (*found).args = list_of([ctid, value]);
             Some(found.cast())
         }
     }
-}
-
-/// SAFETY: a function that returns tid, and its arguments.
-unsafe fn make_call(function: pg_sys::Oid, arguments: *mut pg_sys::List) -> *mut pg_sys::Node {
-    let none = pg_sys::InvalidOid;
-    let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-    // SAFETY: `arguments` is a list of expressions that match the function.
-    unsafe { pg_sys::makeFuncExpr(function, pg_sys::TIDOID, arguments, none, none, form).cast() }
 }

@@ -14,15 +14,11 @@ use super::replicated::{apply, portable, referrers, send_again, statement_locks,
 use super::{references, row_log, unique};
 use crate::catalog::registry;
 use crate::node::session_kind::is_node_session;
+use crate::tables::calls::{function_info, trigger_data};
 
 macro_rules! trigger_function {
     ($info:ident, $name:ident, $body:path, $doc:literal) => {
-        #[allow(missing_docs)]
-        #[unsafe(no_mangle)]
-        pub extern "C-unwind" fn $info() -> &'static pg_sys::Pg_finfo_record {
-            const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-            &V1
-        }
+        function_info!($info);
 
         #[doc = $doc]
         #[unsafe(no_mangle)]
@@ -30,7 +26,7 @@ macro_rules! trigger_function {
             // SAFETY: PostgreSQL calls it; no destructor is live here.
             unsafe {
                 pg::callback(|| {
-                    let data = trigger_data(call)?;
+                    let data = trigger_data(call, "replicated tables")?;
                     if apply::is_truncating() {
                         return Ok(());
                     }
@@ -60,20 +56,6 @@ trigger_function!(
     after,
     "The AFTER STATEMENT trigger: sends or records the changes."
 );
-
-unsafe fn trigger_data(call: pg_sys::FunctionCallInfo) -> Result<*mut pg_sys::TriggerData, Report> {
-    // SAFETY: a valid call; the context of a trigger's is its TriggerData.
-    unsafe {
-        let context = (*call).context;
-        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
-                "this function is for the triggers of replicated tables only",
-            ));
-        }
-        Ok(context.cast())
-    }
-}
 
 /// A statement that another node runs here cannot reach further nodes.
 fn not_on_a_participant() -> Result<(), Report> {

@@ -1,13 +1,12 @@
 //! Creates the triggers that enforce a foreign key, and replaces them when they are out of date.
 
-use std::ffi::CString;
-
 use cluster::identifier::quote_identifier;
 use pg::Report;
 use pg::json::read_answer;
 use pg::lists::list_of;
 use pg::relation::{printed_name, qualified_name};
-use pg::rows::{TextRow, parse_all};
+use pg::rows::parse_all;
+use pg::strings::string_node;
 use pgrx::pg_sys::{DependencyType, ObjectAddress, Oid};
 use pgrx::prelude::*;
 
@@ -16,10 +15,11 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, queries};
 
 /// A trigger that has to be created.
+#[derive(serde::Deserialize)]
 struct WantedTrigger {
-    rel: Oid,
+    rel: u32,
     /// The table at the other end.
-    other: Oid,
+    other: u32,
     is_referencing: bool,
     events: i16,
     columns: Vec<String>,
@@ -31,8 +31,8 @@ struct WantedTrigger {
 
 /// Creates or updates our triggers for a constraint. PostgreSQL's own triggers have been removed.
 pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
-    let is_possible = queries::look_up::<bool>(
-        "SELECT pg_catalog.to_regproc('shardman.keep_reference') IS NOT NULL",
+    let is_possible = queries::look_up_pinned::<bool>(
+        "SELECT to_regproc('shardman.keep_reference') IS NOT NULL",
         &[],
     )?;
     if is_possible != Some(true) {
@@ -45,16 +45,18 @@ pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
     }
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
-        "SELECT rel, other, is_referencing, events, pg_catalog.to_json(columns), is_deferrable, is_deferred, former
-         FROM shardman.due_reference_triggers($1)",
+        "SELECT pg_catalog.row_to_json(due) FROM (
+             SELECT rel::pg_catalog.int8, other::pg_catalog.int8, is_referencing, events, columns, is_deferrable, is_deferred, former
+             FROM shardman.due_reference_triggers($1)) AS due",
         &[constraint.into()],
     )?;
-    for due in read_wanted(&rows)? {
+    for row in parse_all::<String>(&rows)? {
+        let due: WantedTrigger = read_answer(&row)?;
         if let Some(former) = &due.former {
             refuse_if_pending(constraint, &due)?;
             let _own_work = OwnWork::begin();
             let _acting = ActingAs::owner_of_the_catalogs();
-            let (name, table) = (quote_identifier(former), qualified_name(due.rel));
+            let (name, table) = (quote_identifier(former), qualified_name(due.rel.into()));
             Spi::run(&format!("DROP TRIGGER {name} ON {table}"))?;
         }
         create(constraint, &due);
@@ -66,7 +68,7 @@ pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
 #[allow(unsafe_code)]
 fn refuse_if_pending(constraint: Oid, due: &WantedTrigger) -> Result<(), Report> {
     // SAFETY: reads the transaction's queue of events.
-    if !unsafe { pg_sys::AfterTriggerPendingOnRel(due.rel) } {
+    if !unsafe { pg_sys::AfterTriggerPendingOnRel(due.rel.into()) } {
         return Ok(());
     }
     let key = key_of(constraint)?;
@@ -84,32 +86,13 @@ fn refuse_if_pending(constraint: Oid, due: &WantedTrigger) -> Result<(), Report>
 
 /// Whether a table is at either end of a foreign key that our triggers enforce.
 pub fn has_cross_node_key(rel: Oid) -> Result<bool, Report> {
-    let found = queries::look_up::<bool>(
-        "SELECT true FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) $1
-           AND tgfoid::pg_catalog.oid OPERATOR(pg_catalog.=) ANY (ARRAY[pg_catalog.to_regproc('shardman.keep_reference'),
-                                                        pg_catalog.to_regproc('shardman.keep_referenced')]::pg_catalog.oid[])",
+    let found = queries::look_up_pinned::<bool>(
+        "SELECT true FROM pg_trigger WHERE tgrelid = $1
+           AND tgfoid::oid = ANY (ARRAY[to_regproc('shardman.keep_reference'),
+                                                        to_regproc('shardman.keep_referenced')]::oid[])",
         &[rel.into()],
     )?;
     Ok(found.is_some())
-}
-
-fn read_wanted(rows: &[TextRow]) -> Result<Vec<WantedTrigger>, Report> {
-    let rows = parse_all::<(Oid, Oid, bool, i16, String, bool, bool, Option<String>)>(rows)?;
-    let mut wanted = Vec::new();
-    for (rel, other, is_referencing, events, columns, is_deferrable, is_deferred, former) in rows {
-        let columns = read_answer(&columns)?;
-        wanted.push(WantedTrigger {
-            rel,
-            other,
-            is_referencing,
-            events,
-            columns,
-            is_deferrable,
-            is_deferred,
-            former,
-        });
-    }
-    Ok(wanted)
 }
 
 /// Creates an internal trigger, which no tool shows or dumps. Unlike PostgreSQL's own, it can be dropped with its table
@@ -117,12 +100,10 @@ fn read_wanted(rows: &[TextRow]) -> Result<Vec<WantedTrigger>, Report> {
 #[allow(unsafe_code)]
 fn create(constraint: Oid, due: &WantedTrigger) {
     let function = if due.is_referencing { c"keep_reference" } else { c"keep_referenced" };
-    let c_string = |name: &String| CString::new(name.as_str()).unwrap_or_default();
     // SAFETY: nodes and strings are made in the current memory context; guarded calls; both tables exist.
     unsafe {
-        let name = |text: &std::ffi::CStr| pg_sys::makeString(pg_sys::pstrdup(text.as_ptr()));
-        let names = list_of([name(c"shardman"), name(function)]);
-        let columns = list_of(due.columns.iter().map(|column| name(&c_string(column))));
+        let names = list_of([string_node(b"shardman"), string_node(function.to_bytes())]);
+        let columns = list_of(due.columns.iter().map(|column| string_node(column.as_bytes())));
         let mut statement =
             PgBox::<pg_sys::CreateTrigStmt>::alloc_node(pg_sys::NodeTag::T_CreateTrigStmt);
         statement.isconstraint = true;
@@ -137,8 +118,8 @@ fn create(constraint: Oid, due: &WantedTrigger) {
         let trigger = pg_sys::CreateTrigger(
             statement.into_pg(),
             std::ptr::null(),
-            due.rel,
-            due.other,
+            due.rel.into(),
+            due.other.into(),
             constraint,
             none,
             none,
@@ -149,7 +130,7 @@ fn create(constraint: Oid, due: &WantedTrigger) {
         );
         pg_sys::CommandCounterIncrement();
         pg_sys::deleteDependencyRecordsFor(trigger.classId, trigger.objectId, false);
-        let owners = [(PG_CONSTRAINT, constraint), (pg_sys::RelationRelationId, due.rel)];
+        let owners = [(PG_CONSTRAINT, constraint), (pg_sys::RelationRelationId, due.rel.into())];
         for (class, object) in owners {
             let owner = ObjectAddress { classId: class, objectId: object, objectSubId: 0 };
             pg_sys::recordDependencyOn(&trigger, &owner, DependencyType::DEPENDENCY_AUTO);

@@ -201,11 +201,8 @@ thread_local! {
 /// The foreign key of a constraint.
 pub fn key_of(constraint: Oid) -> Result<Rc<ForeignKey>, Report> {
     get_or_load(&BY_CONSTRAINT, constraint, || {
-        let rows = queries::read_latest(
-            PG_CONSTRAINT,
-            "SELECT shardman.describe_reference($1)",
-            &[constraint.into()],
-        )?;
+        let query = "SELECT shardman.describe_reference($1)";
+        let rows = queries::read_latest(PG_CONSTRAINT, query, &[constraint.into()])?;
         let described = rows.into_iter().flatten().flatten().next();
         let key = described.and_then(|text| serde_json::from_str::<ForeignKey>(&text).ok());
         let mut key = key.ok_or_else(|| unreadable_key("Its constraint is not there."))?;

@@ -12,6 +12,7 @@ use fdw::session::{Call, Calling, Everywhere};
 use pg::Report;
 use pg::json::to_json;
 use pg::locks::lock_relation;
+use pg::query::{Access, Query, Rows};
 use pg::relation::owner_of;
 use pg::rows::{Required, parse, parse_all};
 use pgrx::pg_sys::{self, Datum, Oid};
@@ -24,7 +25,7 @@ use super::partitions::partitions;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::node::identity::my_identity;
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
-use crate::tables::unique::{Sees, run_prepared_as};
+use crate::tables::calls::function_info;
 use crate::txn::in_doubt;
 
 /// The values of a key as text, none of them NULL.
@@ -179,17 +180,10 @@ impl Lookup {
     }
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_look_for_keys_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
+function_info!(pg_finfo_look_for_keys_wrapper);
 
 /// `shardman.look_for_keys(question)`: the indexes of the keys that exist on this node.
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn look_for_keys_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it as a strict function of text that returns text; no destructor is live here.
@@ -243,7 +237,6 @@ fn search_locally(request: &Request) -> Result<Vec<usize>, Report> {
     Ok(found.into_iter().collect())
 }
 
-#[allow(unsafe_code)]
 fn search_partition(
     part: &Part,
     foreign_key: &ForeignKey,
@@ -262,29 +255,26 @@ fn search_partition(
         foreign_key.columns[at].column(request.of).read_from(&format!("w.v{}", at + 1))
     });
     let name = &part.name;
-    let (statement, sees) = match request.at {
+    let (statement, access) = match request.at {
         End::Referenced => (
             format!("SELECT w.n FROM {wanted} JOIN {name} AS x ON {equal} FOR KEY SHARE OF x"),
-            Sees::All,
+            Access::Transaction,
         ),
         End::Referencing => (
             format!(
                 "SELECT w.n FROM {wanted} WHERE EXISTS (SELECT FROM {name} AS x WHERE {equal})"
             ),
-            Sees::Latest,
+            Access::Committed,
         ),
     };
     let column = |at: usize| keys.iter().map(|key| key.get(at).cloned()).collect::<Vec<_>>();
-    let mut values: Vec<Datum> =
-        (0..width).map(|at| column(at).into_datum().unwrap_or(Datum::null())).collect();
-    let nulls = vec![b' ' as std::ffi::c_char; width];
-    let types = vec![pg_sys::TEXTARRAYOID; width];
+    let arguments = Vec::from_iter((0..width).map(|at| column(at).into()));
+    let places = |rows: &Rows<'_>| {
+        rows.datums().map(|row| Ok(row(1).required("the number of a key")?.value() - 1)).collect()
+    };
     // Act as the owner, like PostgreSQL: types and casts may run a user's code.
-    let acting = ActingAs::restricted(owner_of(part.rel));
-    // SAFETY: an array of texts for each column; SPI has the rows while they are read.
-    reading_values(|| unsafe {
-        run_prepared_as(acting, statement, types, &mut values, &nulls, sees, || places())
-    })
+    let _acting = ActingAs::restricted(owner_of(part.rel));
+    reading_values(|| Query::Unpinned(&statement).run(access, &arguments, places))
 }
 
 /// Runs code that reads [`Values`] back. Under `array_nulls = off` it would take a null element for a string.
@@ -293,23 +283,6 @@ pub fn reading_values<R>(work: impl FnOnce() -> R) -> R {
     // SAFETY: reads a variable of the backend.
     let settings: &[_] = if unsafe { pg_sys::Array_nulls } { &[] } else { &[ARRAY_NULLS] };
     fdw::TransmissionModes::within(settings, work)
-}
-
-/// The ordinal numbers that a statement has found, from 0.
-///
-/// SAFETY: SPI has rows of one bigint.
-#[allow(unsafe_code)]
-unsafe fn places() -> Vec<usize> {
-    // SAFETY: SPI's table has `numvals` rows of one bigint.
-    unsafe {
-        let Some(table) = pg_sys::SPI_tuptable.as_ref() else { return Vec::new() };
-        let rows = std::slice::from_raw_parts(table.vals, table.numvals as usize);
-        let place = |row: &pg_sys::HeapTuple| {
-            let mut is_null = false;
-            pg_sys::SPI_getbinval(*row, table.tupdesc, 1, &raw mut is_null).value() - 1
-        };
-        rows.iter().map(place).collect()
-    }
 }
 
 /// The partitions of a table that this node has.

@@ -241,10 +241,7 @@ pub fn take() -> Vec<Batch> {
 /// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
 #[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
-    use XactEvent::{
-        XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
-        XACT_EVENT_PREPARE,
-    };
+    use XactEvent::*;
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && has_pending_changes() {
         // SAFETY: an error ends the transaction here, and with it the snapshot; no statement runs that has one.
         unsafe {

@@ -25,21 +25,21 @@ pub fn stays_on_a_node(
     if own.group_id != other.group_id || key_columns(own)?.is_empty() {
         return Ok(own.group_id == other.group_id);
     }
-    let stays = queries::look_up::<bool>(
+    let stays = queries::look_up_pinned::<bool>(
         "SELECT NOT EXISTS (
-                    SELECT FROM ROWS FROM (pg_catalog.unnest(p.columns), pg_catalog.unnest(r.columns)) AS part(own, other)
+                    SELECT FROM ROWS FROM (unnest(p.columns), unnest(r.columns)) AS part(own, other)
                     WHERE NOT EXISTS (
-                        SELECT FROM ROWS FROM (pg_catalog.unnest(k.conkey), pg_catalog.unnest(k.confkey)) AS pair(own, other)
-                        WHERE pair.own OPERATOR(pg_catalog.=) part.own AND pair.other OPERATOR(pg_catalog.=) part.other))
-                AND k.confupdtype OPERATOR(pg_catalog.<>) ALL ('{n,d}'::pg_catalog.\"char\"[])
-                AND (k.confdeltype OPERATOR(pg_catalog.<>) ALL ('{n,d}'::pg_catalog.\"char\"[])
-                     OR NOT coalesce(k.confdelsetcols, k.conkey) OPERATOR(pg_catalog.&&) p.columns)
-         FROM pg_catalog.pg_constraint AS k
-              JOIN LATERAL (SELECT partattrs::pg_catalog.int2[] AS columns FROM pg_catalog.pg_partitioned_table
-                            WHERE partrelid OPERATOR(pg_catalog.=) k.conrelid) AS p ON true
-              JOIN LATERAL (SELECT partattrs::pg_catalog.int2[] AS columns FROM pg_catalog.pg_partitioned_table
-                            WHERE partrelid OPERATOR(pg_catalog.=) k.confrelid) AS r ON true
-         WHERE k.oid OPERATOR(pg_catalog.=) $1",
+                        SELECT FROM ROWS FROM (unnest(k.conkey), unnest(k.confkey)) AS pair(own, other)
+                        WHERE pair.own = part.own AND pair.other = part.other))
+                AND k.confupdtype <> ALL ('{n,d}'::\"char\"[])
+                AND (k.confdeltype <> ALL ('{n,d}'::\"char\"[])
+                     OR NOT coalesce(k.confdelsetcols, k.conkey) && p.columns)
+         FROM pg_constraint AS k
+              JOIN LATERAL (SELECT partattrs::int2[] AS columns FROM pg_partitioned_table
+                            WHERE partrelid = k.conrelid) AS p ON true
+              JOIN LATERAL (SELECT partattrs::int2[] AS columns FROM pg_partitioned_table
+                            WHERE partrelid = k.confrelid) AS r ON true
+         WHERE k.oid = $1",
         &[constraint.into()],
     )?;
     Ok(stays.unwrap_or(true))
@@ -79,8 +79,8 @@ fn first_key(rel: pg_sys::Oid, query: &'static str) -> Result<Option<String>, Re
     })
 }
 
-/// Restores the internal triggers that `pg_upgrade` loses when it recreates the constraints. they are internal ones,
-/// and it makes constraints again. To be called before this node serves.
+/// Restores the internal triggers that `pg_upgrade` loses when it recreates the constraints. To be called before this
+/// node serves.
 pub fn restore_triggers() -> Result<(), Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,

@@ -5,8 +5,7 @@ use std::ffi::CString;
 use std::rc::Rc;
 
 use pg::Report;
-use pg::strings::text_of;
-use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
+use pgrx::pg_sys::{Datum, HeapTuple};
 use pgrx::prelude::*;
 
 use super::enforcement::check_early;
@@ -14,23 +13,14 @@ use super::key::{Column, End, ForeignKey, key_of};
 use super::lookup::without_nulls;
 use super::pending::{awaits_action, awaits_cascade, record_referenced, record_referencing};
 use super::violation::{changed_before_action, mixed_nulls, referenced_before_action};
+use crate::tables::calls::{function_info, trigger_data};
+use crate::tables::portable::print;
 
-const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+function_info!(pg_finfo_keep_reference_wrapper);
 
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_keep_reference_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    &V1
-}
-
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_keep_referenced_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    &V1
-}
+function_info!(pg_finfo_keep_referenced_wrapper);
 
 /// AFTER INSERT or UPDATE of a referencing row.
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_reference_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it; no destructor is live here.
@@ -39,7 +29,6 @@ pub unsafe extern "C-unwind" fn keep_reference_wrapper(call: pg_sys::FunctionCal
 }
 
 /// AFTER UPDATE or DELETE of a referenced row.
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_referenced_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL passes a valid `call`; no destructor is live here.
@@ -51,14 +40,7 @@ pub unsafe extern "C-unwind" fn keep_referenced_wrapper(call: pg_sys::FunctionCa
 unsafe fn record_change(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), Report> {
     // SAFETY: `call` comes from the function manager; the context of a trigger's call is its TriggerData.
     unsafe {
-        let context = (*call).context;
-        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
-                "this function is for the triggers of foreign keys only",
-            ));
-        }
-        let data = &*context.cast::<TriggerData>();
+        let data = &*trigger_data(call, "foreign keys")?;
         let key = key_of((*data.tg_trigger).tgconstraint)?;
         let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
         let before = row_of(&key, end, data.tg_relation, data.tg_trigtuple);
@@ -122,18 +104,5 @@ unsafe fn row_of(
         let printed = key.columns(end).map(value_of).collect();
         modes.leave();
         printed
-    }
-}
-
-/// A value as text. The caller has entered the transmission modes.
-///
-/// # Safety
-/// A value of this type that is not null.
-pub unsafe fn print(kind: pg_sys::Oid, value: Datum) -> String {
-    let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-    // SAFETY: the type's own output function is called with the value, and returns a C string.
-    unsafe {
-        pg_sys::getTypeOutputInfo(kind, &raw mut output, &raw mut is_varlena);
-        text_of(pg_sys::OidOutputFunctionCall(output, value))
     }
 }

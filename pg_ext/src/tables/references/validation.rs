@@ -12,9 +12,9 @@ use pgrx::prelude::*;
 use super::enforcement::check_references;
 use super::key::{End, ForeignKey, key_of};
 use super::lookup::{Values, without_nulls};
-use super::trigger::print;
 use super::violation::mixed_nulls;
 use crate::catalog::{ActingAs, queries};
+use crate::tables::portable::print;
 use crate::txn::statement_snapshot::{LatestHere, with_latest_rows};
 
 /// Rows that are fetched at a time.
@@ -24,12 +24,12 @@ const FETCH_ROWS: i64 = 1000;
 /// The tables are locked against writing, or new rows obey the constraints already.
 pub fn check_new(rel: Oid, names: &[String]) -> Result<(), Report> {
     let _latest = LatestHere::begin();
-    let keys = queries::look_up::<Vec<Oid>>(
-        "SELECT pg_catalog.array_agg(k.oid ORDER BY k.conname) FROM pg_catalog.pg_constraint AS k
-         WHERE k.conrelid OPERATOR(pg_catalog.=) $1 AND k.conname::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2) AND k.convalidated
-           AND EXISTS (SELECT FROM pg_catalog.pg_trigger AS t
-                       WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid
-                         AND t.tgfoid OPERATOR(pg_catalog.=) pg_catalog.to_regproc('shardman.keep_reference'))",
+    let keys = queries::look_up_pinned::<Vec<Oid>>(
+        "SELECT array_agg(k.oid ORDER BY k.conname) FROM pg_constraint AS k
+         WHERE k.conrelid = $1 AND k.conname::text = ANY ($2) AND k.convalidated
+           AND EXISTS (SELECT FROM pg_trigger AS t
+                       WHERE t.tgconstraint = k.oid
+                         AND t.tgfoid = to_regproc('shardman.keep_reference'))",
         &[rel.into(), names.to_vec().into()],
     )?;
     for constraint in keys.into_iter().flatten() {

@@ -17,14 +17,9 @@ thread_local! {
 
 /// The error for a reference to a row that does not exist.
 pub fn not_present(key: &ForeignKey, values: &[String]) -> Report {
-    let message = format!(
-        "insert or update on table \"{}\" violates foreign key constraint \"{}\"",
-        table_name(key, End::Referencing),
-        key.name
-    );
     let referenced = table_name(key, End::Referenced);
     let end = format!("is not present in table \"{referenced}\"");
-    violation(key, message).detail(detail(key, End::Referencing, values, &end))
+    invalid_reference(key).detail(detail(key, End::Referencing, values, &end))
 }
 
 /// The error for deleting or changing a key that is still referenced.
@@ -41,13 +36,15 @@ pub fn still_referenced(key: &ForeignKey, values: &[String]) -> Report {
 
 /// The error for a key that is partly NULL under MATCH FULL.
 pub fn mixed_nulls(key: &ForeignKey) -> Report {
-    let message = format!(
-        "insert or update on table \"{}\" violates foreign key constraint \"{}\"",
-        table_name(key, End::Referencing),
-        key.name
-    );
-    violation(key, message)
+    invalid_reference(key)
         .detail("MATCH FULL does not allow mixing of null and nonnull key values.")
+}
+
+fn invalid_reference(key: &ForeignKey) -> Report {
+    let (table, name) = (table_name(key, End::Referencing), &key.name);
+    let message =
+        format!("insert or update on table \"{table}\" violates foreign key constraint \"{name}\"");
+    violation(key, message)
 }
 
 fn violation(key: &ForeignKey, message: String) -> Report {

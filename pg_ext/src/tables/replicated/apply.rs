@@ -34,6 +34,7 @@ use crate::catalog::{queries, registry};
 use crate::node::identity;
 use crate::node::worker::default_search_path;
 use crate::rpc::node_session::is_called_by_node;
+use crate::tables::calls::function_info;
 use crate::tables::triggers::reports;
 use crate::transfer::RowExecutor;
 
@@ -63,7 +64,8 @@ impl Applying {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
                 "changes of replicated tables come from other nodes only",
-            ));
+            )
+            .hint("Change the table with INSERT, UPDATE or DELETE."));
         }
         Ok(Applying(()))
     }
@@ -77,18 +79,11 @@ impl Drop for Applying {
     }
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_apply_changes_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
+function_info!(pg_finfo_apply_changes_wrapper);
 
 /// `shardman.apply_changes(coordinator, epoch, table_id, changes)`. Written without `pg_extern`, so that errors keep
 /// their fields.
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn apply_changes_wrapper(
     call: pg_sys::FunctionCallInfo,
@@ -280,16 +275,11 @@ impl Target {
     unsafe fn write(&mut self, change: Change) -> Result<(), Report> {
         // SAFETY: the slots and the executor state belong to the open relation.
         unsafe {
+            let (rel, command) = ((*self.table.relation).rd_id, (*self.table.estate).es_output_cid);
             match change {
                 Change::Truncate => {}
-                Change::Mark => late_actions::mark(
-                    (*self.table.relation).rd_id,
-                    (*self.table.estate).es_output_cid,
-                ),
-                Change::Guard => late_actions::guard(
-                    (*self.table.relation).rd_id,
-                    (*self.table.estate).es_output_cid,
-                ),
+                Change::Mark => late_actions::mark(rel, command),
+                Change::Guard => late_actions::guard(rel, command),
                 Change::Insert => self.table.insert(),
                 // The row may be one that the same statement has yet to send.
                 Change::Lock => _ = self.find(pg_sys::LockTupleMode::LockTupleExclusive),
@@ -487,12 +477,12 @@ fn has_truncate_triggers(rel: pg_sys::Oid) -> Result<bool, Report> {
 /// Whether tables that are not replicated reference `rel`: PostgreSQL would refuse TRUNCATE, whether they have rows or
 /// not.
 pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
-    let found = queries::look_up::<bool>(
+    let found = queries::look_up_pinned::<bool>(
         "SELECT EXISTS (
-             SELECT FROM pg_catalog.pg_constraint AS k
-             WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND k.contype OPERATOR(pg_catalog.=) 'f'
+             SELECT FROM pg_constraint AS k
+             WHERE k.confrelid = $1 AND k.contype = 'f'
                AND NOT EXISTS (SELECT FROM shardman.replicated_table AS t
-                               WHERE t.rel OPERATOR(pg_catalog.=) k.conrelid))",
+                               WHERE t.rel = k.conrelid))",
         &[rel.into()],
     )?;
     found.required("the result of a search for foreign keys")
@@ -500,15 +490,15 @@ pub fn has_other_referrers(rel: pg_sys::Oid) -> Result<bool, Report> {
 
 /// A replicated table and those that refer to it, directly or not.
 fn with_referrers(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let found = queries::look_up::<Vec<pg_sys::Oid>>(
+    let found = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "WITH RECURSIVE named AS (
              SELECT $1 AS rel
              UNION
              SELECT k.conrelid FROM named
-                  JOIN pg_catalog.pg_constraint AS k ON k.confrelid OPERATOR(pg_catalog.=) named.rel
-                       AND k.contype OPERATOR(pg_catalog.=) 'f'
-                  JOIN shardman.replicated_table AS t ON t.rel OPERATOR(pg_catalog.=) k.conrelid)
-         SELECT pg_catalog.array_agg(rel) FROM named",
+                  JOIN pg_constraint AS k ON k.confrelid = named.rel
+                       AND k.contype = 'f'
+                  JOIN shardman.replicated_table AS t ON t.rel = k.conrelid)
+         SELECT array_agg(rel) FROM named",
         &[rel.into()],
     )?;
     found.required("the result of a search for foreign keys")

@@ -1,14 +1,13 @@
 //! Compares the copies of a replicated table, and makes them equal.
 
 use std::collections::{BTreeMap, HashSet};
-use std::ffi::CStr;
 use std::hash::{DefaultHasher, Hasher};
 
 use cluster::replication::Change;
 use cluster::{NodeId, TableId};
-use fdw::{ImageWriter, session};
+use fdw::ImageWriter;
 use pg::relation::{check_owner, printed_name};
-use pg::rows::{TextRow, parse_first};
+use pg::transaction::isolation;
 use pg::{OrRaise, Report, compat, locks};
 use pgrx::prelude::*;
 
@@ -19,6 +18,8 @@ use super::ship::Outgoing;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ReplicatedTable, registry};
 use crate::node::identity;
+use crate::rpc::query::{RemoteQuery, Reply};
+use crate::tables::portable;
 use crate::transfer::Spool;
 use crate::txn::statement_snapshot::{LatestHere, is_latest_wanted};
 
@@ -28,6 +29,8 @@ pub type Row = (String, i64);
 /// Rows by the image of their key, or their digest, in hexadecimal digits.
 pub type Rows = BTreeMap<String, Row>;
 
+/// The query for the [`Rows`] of the table with id `$1`.
+pub const ROW_HASHES: &str = "SELECT image, key, hash FROM shardman.row_hashes($1)";
 /// The size at which a batch of changes is sent.
 pub const BATCH_BYTES: usize = 256 * 1024;
 
@@ -99,10 +102,7 @@ pub unsafe fn copy_rows(
             }
             Ok(())
         };
-        let mut rest = match snapshot {
-            Some(snapshot) => each_row_of(rel, snapshot, &mut visit)?,
-            None => each_row(rel, &mut visit)?,
-        };
+        let mut rest = each_row(rel, snapshot, &mut visit)?;
         send(&mut rest)
     }
 }
@@ -154,15 +154,12 @@ pub fn replicated(rel: pg_sys::Oid) -> Result<ReplicatedTable, Report> {
 
 /// Fetches the keys and hashes of the rows in another node's copy.
 pub fn remote_rows(node: NodeId, table: ReplicatedTable) -> Result<Rows, Report> {
-    let remote = session::for_node(node)?;
-    let sql = "SELECT image, key, hash FROM shardman.row_hashes($1)";
-    read_rows(remote.query(sql, &[Some(&table.table_id.to_string())])?)
+    read_rows(RemoteQuery::new(ROW_HASHES, &[&table.table_id.0]).ask(node)?)
 }
 
 /// Parses the result of `shardman.row_hashes()`.
-pub fn read_rows(rows: Vec<TextRow>) -> Result<Rows, Report> {
-    let read = |row: TextRow| parse_first(&[row]).map(|(image, key, hash)| (image, (key, hash)));
-    rows.into_iter().map(read).collect()
+pub fn read_rows(reply: Reply) -> Result<Rows, Report> {
+    Ok(reply.all()?.into_iter().map(|(image, key, hash)| (image, (key, hash))).collect())
 }
 
 /// The keys and hashes of the rows in this node's copy.
@@ -174,7 +171,7 @@ pub fn local_rows(table: ReplicatedTable) -> Result<Rows, Report> {
     let mut rows = Rows::new();
     // SAFETY: the slot holds a row of the table, whose key columns exist.
     unsafe {
-        each_row(table.rel, &mut |writer, slot| {
+        each_row(table.rel, None, &mut |writer, slot| {
             writer.key(slot)?;
             let image = hexadecimal(&writer.bytes);
             writer.bytes.clear();
@@ -193,44 +190,28 @@ pub fn local_rows(table: ReplicatedTable) -> Result<Rows, Report> {
     Ok(rows)
 }
 
-/// Passes every row of a table to `visit`, which may write images and take them. Returns what it has not taken. Sees
-/// what is committed when it begins, or the snapshot of a REPEATABLE READ transaction that has not asked for the latest
-/// rows.
+/// Passes every row of a table to `visit`, which may write images and take them. Returns what it has not taken.
+/// Without a `snapshot` it sees what is committed when it begins, or the snapshot of a REPEATABLE READ transaction
+/// that has not asked for the latest rows.
 ///
-/// SAFETY: `rel` is a table, locked.
+/// SAFETY: `rel` is a table, and the snapshot is registered.
 #[allow(unsafe_code)]
-pub unsafe fn each_row(
+unsafe fn each_row(
     rel: pg_sys::Oid,
-    visit: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
-) -> Result<Vec<u8>, Report> {
-    // SAFETY: `rel` is a locked table; after an error the transaction's end releases the snapshot.
-    unsafe {
-        let keeps =
-            pg_sys::XactIsoLevel as u32 >= pg_sys::XACT_REPEATABLE_READ && !is_latest_wanted();
-        let snapshot = pg_sys::RegisterSnapshot(match keeps {
-            true => pg_sys::GetTransactionSnapshot(),
-            false => pg_sys::GetLatestSnapshot(),
-        });
-        let rest = each_row_of(rel, snapshot, visit)?;
-        pg_sys::UnregisterSnapshot(snapshot);
-        Ok(rest)
-    }
-}
-
-/// Like [`each_row`], for the rows that `snapshot` sees.
-///
-/// SAFETY: `rel` is a table, the snapshot is registered.
-#[allow(unsafe_code)]
-unsafe fn each_row_of(
-    rel: pg_sys::Oid,
-    snapshot: pg_sys::Snapshot,
+    snapshot: Option<pg_sys::Snapshot>,
     visit: &mut dyn FnMut(&mut ImageWriter, *mut pg_sys::TupleTableSlot) -> Result<(), Report>,
 ) -> Result<Vec<u8>, Report> {
     if is_partitioned(rel) {
         return Ok(Vec::new());
     }
-    // SAFETY: `snapshot` is registered; what is opened is closed below or by the transaction's end.
+    // SAFETY: what is opened or registered is released below or by the transaction's end.
     unsafe {
+        let keeps = isolation() >= pg_sys::XACT_REPEATABLE_READ && !is_latest_wanted();
+        let snapshot = pg_sys::RegisterSnapshot(match snapshot {
+            Some(given) => given,
+            None if keeps => pg_sys::GetTransactionSnapshot(),
+            None => pg_sys::GetLatestSnapshot(),
+        });
         let relation = pg_sys::table_open(rel, pg_sys::AccessShareLock as i32);
         let key = Key::of(relation);
         let mut writer = ImageWriter::new((*relation).rd_att, &key.columns);
@@ -244,6 +225,7 @@ unsafe fn each_row_of(
         pg_sys::table_endscan(scan);
         pg_sys::ExecDropSingleTupleTableSlot(slot);
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        pg_sys::UnregisterSnapshot(snapshot);
         let rest = std::mem::take(&mut writer.bytes);
         writer.finish();
         Ok(rest)
@@ -271,11 +253,7 @@ unsafe fn print(slot: *mut pg_sys::TupleTableSlot, columns: &[i16]) -> String {
                 return "NULL".to_owned();
             }
             let type_oid = compat::attributes((*slot).tts_tupleDescriptor)[at].atttypid;
-            let value = *(*slot).tts_values.add(at);
-            let (mut output, mut is_varlena) = (pg_sys::InvalidOid, false);
-            pg_sys::getTypeOutputInfo(type_oid, &raw mut output, &raw mut is_varlena);
-            let text = pg_sys::OidOutputFunctionCall(output, value);
-            CStr::from_ptr(text).to_string_lossy().into_owned()
+            portable::print(type_oid, *(*slot).tts_values.add(at))
         }
     };
     columns.iter().map(value).collect::<Vec<_>>().join(", ")

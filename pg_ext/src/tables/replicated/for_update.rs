@@ -23,6 +23,7 @@ use super::ship::Outgoing;
 use crate::catalog::{database, registry};
 use crate::node::serving;
 use crate::node::session_kind::is_node_session;
+use crate::tables::calls::entry_at;
 
 thread_local! {
     /// PostgreSQL's function for the next row of a LockRows node.
@@ -57,10 +58,7 @@ pub unsafe fn lock_in_all_copies(statement: *mut pg_sys::QueryDesc) -> Result<()
     let tables = unsafe {
         cells::<pg_sys::PlanRowMark>((*(*statement).plannedstmt).rowMarks)
             .filter(|mark| (**mark).markType == pg_sys::RowMarkType::ROW_MARK_EXCLUSIVE)
-            .map(|mark| {
-                pg_sys::list_nth((*(*statement).estate).es_range_table, (*mark).rti as i32 - 1)
-            })
-            .map(|entry| (*entry.cast::<pg_sys::RangeTblEntry>()).relid)
+            .map(|mark| (*entry_at((*(*statement).estate).es_range_table, (*mark).rti)).relid)
             .collect::<Vec<_>>()
     };
     for rel in tables {

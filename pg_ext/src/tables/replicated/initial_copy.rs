@@ -19,6 +19,7 @@ use crate::catalog::{ActingAs, ReplicatedTable, queries, registry};
 use crate::node::identity::my_identity;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
+use crate::rpc::query::RemoteQuery;
 use crate::transfer::{ChangeSource, Spool};
 
 /// Writers are blocked once this goal is reached or missed.
@@ -64,7 +65,7 @@ impl InitialCopy {
         let mut copy = Copy { table, owner: owner.to_owned(), keys: HashMap::new() };
         copy.begin(session)?;
         // Remove what an interrupted attempt has left.
-        copy.send(session, &[Change::Truncate.code()])?;
+        send(session, table, &[Change::Truncate.code()])?;
         let count_key = |key: &[u8], _| {
             *copy.keys.entry(key.to_vec()).or_default() += 1;
             true
@@ -72,7 +73,7 @@ impl InitialCopy {
         let send = |batch: &mut Vec<u8>| send(session, table, batch);
         // SAFETY: the snapshot is registered.
         unsafe { copy_rows(table.rel, Some(self.snapshot), Change::Insert, count_key, send) }?;
-        session.rows("COMMIT")?;
+        session.ask("COMMIT")?;
         // The joining node takes later changes of a table with a log from that log.
         if table.log.is_none() {
             self.copies.push(copy);
@@ -174,25 +175,25 @@ impl Copy {
         self.keys = keys;
         if changes > 0 {
             self.begin(session)?;
-            self.send(session, &gone)?;
+            send(session, self.table, &gone)?;
             while let Some(batch) = come.read() {
-                self.send(session, &batch)?;
+                send(session, self.table, &batch)?;
             }
-            session.rows("COMMIT")?;
+            session.ask("COMMIT")?;
         }
         come.end();
         Ok(changes)
     }
 
     fn begin(&self, session: &mut AutonomousConnection) -> Result<(), Report> {
-        session.rows("BEGIN")?;
-        let owner = pgrx::spi::quote_literal(&self.owner);
-        session.rows(&format!("SET {EFFECTIVE_USER} TO {owner}")).map(drop)
+        session.ask("BEGIN")?;
+        act_as(session, &self.owner)
     }
+}
 
-    fn send(&self, session: &mut AutonomousConnection, changes: &[u8]) -> Result<(), Report> {
-        send(session, self.table, changes)
-    }
+/// Has the other node run the session's next statements as a table's owner.
+pub fn act_as(session: &mut AutonomousConnection, owner: &str) -> Result<(), Report> {
+    session.ask(RemoteQuery::new(&format!("SET {EFFECTIVE_USER} TO $1"), &[&owner])).map(drop)
 }
 
 fn send(
@@ -207,7 +208,7 @@ fn send(
     let (me, epoch, id) = (my_identity()?.node_id, i64::MAX, table.table_id);
     let image = hexadecimal(changes);
     let sql = format!("SELECT shardman.apply_changes({me}, {epoch}, {id}, '\\x{image}')");
-    session.rows(&sql).map(drop)
+    session.ask(sql.as_str()).map(drop)
 }
 
 /// Registers and returns a snapshot of what is committed now.
@@ -231,12 +232,12 @@ unsafe fn xmin_of(slot: *mut pg_sys::TupleTableSlot) -> pg_sys::TransactionId {
 /// writer that waits at the home node holds one itself.
 pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let prepared = Spi::get_one_with_args::<Vec<i64>>(
-        "SELECT pg_catalog.array_agg(DISTINCT x.transactionid::pg_catalog.text::pg_catalog.int8)
-         FROM pg_catalog.pg_locks AS l
-              JOIN pg_catalog.pg_locks AS x
-                ON x.virtualtransaction OPERATOR(pg_catalog.=) l.virtualtransaction
-         WHERE l.relation OPERATOR(pg_catalog.=) $1 AND l.pid IS NULL AND x.transactionid IS NOT NULL",
+    let prepared = pg::query::get_one::<Vec<i64>>(
+        "SELECT array_agg(DISTINCT x.transactionid::text::int8)
+         FROM pg_locks AS l
+              JOIN pg_locks AS x
+                ON x.virtualtransaction = l.virtualtransaction
+         WHERE l.relation = $1 AND l.pid IS NULL AND x.transactionid IS NOT NULL",
         &[rel.into()],
     )?;
     for xid in prepared.unwrap_or_default() {

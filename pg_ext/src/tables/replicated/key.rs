@@ -1,5 +1,6 @@
 //! How other nodes identify a row of a replicated table: by its primary key, or by its whole content.
 
+use pg::lists::oids;
 use pgrx::prelude::*;
 
 /// The primary key. A table that has none, or one that is checked late, goes by digests
@@ -48,5 +49,28 @@ impl Key {
             pg_sys::table_close(relation, pg_sys::NoLock as i32);
             key
         }
+    }
+}
+
+/// Calls `visit` with each open unique or exclusion index of a relation, and the numbers of its key columns.
+///
+/// SAFETY: `relation` is open and locked.
+#[allow(unsafe_code)]
+pub unsafe fn each_unique_index(
+    relation: pg_sys::Relation,
+    mut visit: impl FnMut(pg_sys::Relation, &[i16]),
+) {
+    // SAFETY: an open index holds its pg_index row, with as many key attributes as that says.
+    unsafe {
+        let list = pg_sys::RelationGetIndexList(relation);
+        for oid in oids(list) {
+            let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
+            let form = (*index).rd_index;
+            if (*form).indisunique || (*form).indisexclusion {
+                visit(index, (*form).indkey.values.as_slice((*form).indnkeyatts as usize));
+            }
+            pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
+        }
+        pg_sys::list_free(list);
     }
 }

@@ -9,10 +9,9 @@ use cluster::NodeId;
 use fdw::ImageWriter;
 use pg::Report;
 use pg::compat::attributes;
-use pg::lists::oids;
 use pgrx::prelude::*;
 
-use super::key::Key;
+use super::key::{Key, each_unique_index};
 use super::overlap::{self, Overlap};
 use super::partitioned_transition::Transition;
 use super::referrers;
@@ -121,19 +120,17 @@ unsafe fn hash_by_equality(row: *mut pg_sys::TupleTableSlot, columns: &[i16]) ->
 ///
 /// SAFETY: an open relation.
 unsafe fn other_unique_keys(relation: pg_sys::Relation) -> Vec<Vec<i16>> {
-    const SHARE: i32 = pg_sys::AccessShareLock as i32;
-    // SAFETY: an open index holds its pg_index row, with as many key attributes as that says.
+    let mut keys = Vec::new();
+    // SAFETY: an open index holds its pg_index row.
     unsafe {
-        let columns_of = |oid| {
-            let index = pg_sys::index_open(oid, SHARE);
-            let form = (*index).rd_index;
-            let columns = (*form).indkey.values.as_slice((*form).indnkeyatts as usize).to_vec();
-            let is_other = (*form).indisunique && !(*form).indisprimary;
-            pg_sys::index_close(index, SHARE);
-            (is_other && columns.iter().all(|column| *column > 0)).then_some(columns)
-        };
-        oids(pg_sys::RelationGetIndexList(relation)).into_iter().filter_map(columns_of).collect()
+        each_unique_index(relation, |index, columns| {
+            let form = &*(*index).rd_index;
+            if form.indisunique && !form.indisprimary && columns.iter().all(|column| *column > 0) {
+                keys.push(columns.to_vec());
+            }
+        });
     }
+    keys
 }
 
 /// Whether the table has a row now with the primary key of one of these rows.

@@ -6,14 +6,17 @@
 //! two clients of one server may; copies stay equal whatever is locked here.
 #![allow(unsafe_code)]
 
+use std::slice::from_raw_parts;
+
 use cluster::TableId;
 use cluster::replication::WriterLock;
 use pg::compat;
-use pg::lists::{cells, oids};
+use pg::lists::{cells, ints};
 use pgrx::prelude::*;
 
-use super::key::Key;
+use super::key::{Key, each_unique_index};
 use crate::node::identity::my_identity;
+use crate::tables::calls::entry_at;
 
 /// The number of the plain hash function in a hash operator family.
 const HASH_FUNCTION: i16 = 1;
@@ -65,8 +68,7 @@ pub unsafe fn lock_of_marked(
         if (*(*planned).rowMarks).length != 1 {
             return None;
         }
-        let entry: *mut pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*planned).rtable, (*mark).rti as i32 - 1).cast();
+        let entry = entry_at((*planned).rtable, (*mark).rti);
         let relation = pg_sys::table_open((*entry).relid, pg_sys::NoLock as i32);
         let lock = Unique::of(relation)
             .and_then(|unique| hash_of_found(statement, (*locking).lefttree, (*mark).rti, &unique));
@@ -121,36 +123,17 @@ impl Unique {
             let of = |number: &i16| attributes.get(usize::try_from(*number - 1).ok()?);
             let types =
                 key.columns.iter().map(|c| of(c).map(|a| a.atttypid)).collect::<Option<_>>()?;
-            let mut unique = Unique {
-                families: Vec::new(),
-                types,
-                collations: Vec::new(),
-                others: Some(Vec::new()),
-                key,
-            };
-            let list = pg_sys::RelationGetIndexList(relation);
-            for index in oids(list) {
-                let opened = pg_sys::index_open(index, pg_sys::AccessShareLock as i32);
-                let form = (*opened).rd_index;
-                let keys = (*form).indnkeyatts as usize;
-                if index == primary {
-                    unique.families =
-                        std::slice::from_raw_parts((*opened).rd_opfamily, keys).to_vec();
-                    unique.collations =
-                        std::slice::from_raw_parts((*opened).rd_indcollation, keys).to_vec();
-                } else if (*form).indisunique || (*form).indisexclusion {
-                    let columns = (*form).indkey.values.as_slice(keys);
-                    match &mut unique.others {
-                        Some(others) if columns.iter().all(|column| *column > 0) => {
-                            others.extend_from_slice(columns);
-                        }
-                        others => *others = None,
-                    }
+            let (mut families, mut collations, mut others) = (Vec::new(), Vec::new(), Vec::new());
+            each_unique_index(relation, |index, columns| {
+                if (*index).rd_id == primary {
+                    families = from_raw_parts((*index).rd_opfamily, columns.len()).to_vec();
+                    collations = from_raw_parts((*index).rd_indcollation, columns.len()).to_vec();
+                } else {
+                    others.extend_from_slice(columns);
                 }
-                pg_sys::index_close(opened, pg_sys::AccessShareLock as i32);
-            }
-            pg_sys::list_free(list);
-            Some(unique)
+            });
+            let others = others.iter().all(|column| *column > 0).then_some(others);
+            Some(Unique { key, families, types, collations, others })
         }
     }
 
@@ -207,17 +190,8 @@ unsafe fn own_key(relation: pg_sys::Relation, top: *mut pg_sys::ModifyTable) -> 
         if (*top).operation != pg_sys::CmdType::CMD_INSERT {
             return None;
         }
-        let list = pg_sys::RelationGetIndexList(relation);
-        let is_unique = |index| {
-            let lock = pg_sys::AccessShareLock as i32;
-            let index = pg_sys::index_open(index, lock);
-            let form = (*index).rd_index;
-            let is_unique = (*form).indisunique || (*form).indisexclusion;
-            pg_sys::index_close(index, lock);
-            is_unique
-        };
-        let has_unique = oids(list).into_iter().any(is_unique);
-        pg_sys::list_free(list);
+        let mut has_unique = false;
+        each_unique_index(relation, |_, _| has_unique = true);
         let node = my_identity().ok()?.node_id;
         (!has_unique).then(|| (pg_sys::MyProcPid as u32).rotate_left(10) ^ node.0)
     }
@@ -234,9 +208,8 @@ unsafe fn hash_of(
         let source = (*top).plan.lefttree;
         let others = unique.others.as_ref()?;
         let sets = |list: *mut pg_sys::List| {
-            let count = list.as_ref().map_or(0, |list| list.length);
-            let columns = (0..count).map(|at| pg_sys::list_nth_int(list, at) as i16);
-            columns.into_iter().any(|c| unique.key.columns.contains(&c) || others.contains(&c))
+            let mut columns = ints(list).into_iter().map(|column| column as i16);
+            columns.any(|c| unique.key.columns.contains(&c) || others.contains(&c))
         };
         match (*top).operation {
             pg_sys::CmdType::CMD_INSERT => {
@@ -253,7 +226,7 @@ unsafe fn hash_of(
                         .find(|entry| (**entry).resno == column)?;
                     Some((*entry).expr.cast::<pg_sys::Node>())
                 };
-                combine(statement, unique, value)
+                unique.combine(|_, column| constant(statement, value(column)?))
             }
             pg_sys::CmdType::CMD_UPDATE | pg_sys::CmdType::CMD_DELETE => {
                 let target = pg_sys::list_nth_int((*top).resultRelations, 0) as u32;
@@ -296,7 +269,7 @@ unsafe fn hash_of_found(
             let family = *unique.families.get(at)?;
             conditions.iter().find_map(|c| compared_with(*c, target, column, family))
         };
-        combine(statement, unique, value)
+        unique.combine(|_, column| constant(statement, value(column)?))
     }
 }
 
@@ -329,16 +302,6 @@ unsafe fn compared_with(
         let strategy = pg_sys::get_op_opfamily_strategy((*operator).opno, family);
         (strategy == EQUAL).then_some(value)
     }
-}
-
-/// The hash of a key whose values the plan has.
-unsafe fn combine(
-    statement: *mut pg_sys::QueryDesc,
-    unique: &Unique,
-    value: impl Fn(i16) -> Option<*mut pg_sys::Node>,
-) -> Option<u32> {
-    // SAFETY: valid expressions of the plan.
-    unsafe { unique.combine(|_, column| constant(statement, value(column)?)) }
 }
 
 /// The value of a constant or of a parameter that the client or a function has

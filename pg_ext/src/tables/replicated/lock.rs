@@ -103,13 +103,9 @@ fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
         } else if !waits {
             let locks = WriterLock::print(&missing);
             let there = session::for_node(home).map_err(needs_all_nodes)?;
-            let answer = there
-                .query(
-                    "SELECT shardman.try_lock_writers($1, $2)",
-                    &[Some(&me.to_string()), Some(&locks)],
-                )
-                .map_err(needs_all_nodes)?;
-            if !parse_first::<bool>(&answer)? {
+            let sql = "SELECT shardman.try_lock_writers($1, $2)";
+            let answer = there.query(sql, &[Some(&me.to_string()), Some(&locks)]);
+            if !parse_first::<bool>(&answer.map_err(needs_all_nodes)?)? {
                 return Ok(false);
             }
         } else {
@@ -229,6 +225,7 @@ fn lock_for_another(coordinator: NodeId, tables: &str, waits: bool) -> Result<bo
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "writer locks are taken by other nodes only",
         )
+        .hint("Use LOCK TABLE to block the writers of a replicated table.")
     })?;
     serving::check(coordinator)?;
     let is_taken = take_here(&locks, waits);

@@ -1,11 +1,11 @@
 //! The transition tables of a partitioned table, sorted by partitions.
 
-use pg::routing::Routing;
 use std::collections::BTreeMap;
 use std::ptr::null_mut;
 
 use pg::Report;
 use pg::compat::{self, raw};
+use pg::routing::Routing;
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, NodeTag, Relation, Tuplestorestate};
 use pgrx::{PgBox, check_for_interrupts};

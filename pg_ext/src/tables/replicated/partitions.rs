@@ -84,8 +84,8 @@ pub unsafe fn parent_in(statement: *mut pg_sys::CreateStmt) -> Result<Option<Oid
 
 /// Whether a partitioned table has a default partition, which must hold no rows that belong to a new partition.
 pub fn has_default(rel: Oid) -> Result<bool, Report> {
-    let found = queries::look_up::<Oid>(
-        "SELECT partdefid FROM pg_catalog.pg_partitioned_table WHERE partrelid OPERATOR(pg_catalog.=) $1",
+    let found = queries::look_up_pinned::<Oid>(
+        "SELECT partdefid FROM pg_partitioned_table WHERE partrelid = $1",
         &[rel.into()],
     )?;
     Ok(found.is_some_and(|it| it != pg_sys::InvalidOid))

@@ -69,30 +69,18 @@ fn key_with_action(
     Ok(found.map_err(needs_all_nodes)?.into_iter().next())
 }
 
-/// A foreign key of a table that this node alone has.
-struct LocalKey {
-    constraint: pg_sys::Oid,
-    table: pg_sys::Oid,
-}
-
-/// The foreign keys of this node's own tables that reference `rel`.
-fn local_keys(rel: pg_sys::Oid) -> Result<Vec<LocalKey>, Report> {
-    let found = queries::look_up::<Vec<pg_sys::Oid>>(
+/// The foreign keys of this node's own tables that reference `rel`, each as its constraint and its table.
+fn local_keys(rel: pg_sys::Oid) -> Result<Vec<[pg_sys::Oid; 2]>, Report> {
+    let found = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
-             SELECT pg_catalog.unnest(ARRAY[k.oid, c.oid]) FROM pg_catalog.pg_constraint AS k
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.conrelid
-                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-             WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND n.nspname OPERATOR(pg_catalog.<>) ALL ($3)
-               AND coalesce(pg_catalog.pg_partition_root(c.oid)::pg_catalog.oid, c.oid) OPERATOR(pg_catalog.<>) ALL ($2))",
+             SELECT unnest(ARRAY[k.oid, c.oid]) FROM pg_constraint AS k
+                  JOIN pg_class AS c ON c.oid = k.conrelid
+                  JOIN pg_namespace AS n ON n.oid = c.relnamespace
+             WHERE k.confrelid = $1 AND n.nspname <> ALL ($3)
+               AND coalesce(pg_partition_root(c.oid)::oid, c.oid) <> ALL ($2))",
         &[rel.into(), registry()?.relations().into(), vec![MOVING_SCHEMA, REPLICA_SCHEMA].into()],
     )?;
-    let found = found.required("the list of foreign keys")?;
-    Ok(found
-        .as_chunks()
-        .0
-        .iter()
-        .map(|&[constraint, table]| LocalKey { constraint, table })
-        .collect())
+    Ok(found.required("the list of foreign keys")?.as_chunks().0.to_vec())
 }
 
 /// Marks the foreign keys of this node's own tables as NOT VALID, after rows of `rel` were changed or deleted while the
@@ -100,9 +88,9 @@ fn local_keys(rel: pg_sys::Oid) -> Result<Vec<LocalKey>, Report> {
 /// `has_all_keys`, no value of the primary key is gone, and what references that still holds.
 pub fn invalidate_local_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(), Report> {
     let primary = Key::of_table(rel).columns;
-    for LocalKey { constraint, table } in local_keys(rel)? {
-        let referenced = queries::look_up::<Vec<i16>>(
-            "SELECT confkey FROM pg_catalog.pg_constraint WHERE oid OPERATOR(pg_catalog.=) $1",
+    for [constraint, table] in local_keys(rel)? {
+        let referenced = queries::look_up_pinned::<Vec<i16>>(
+            "SELECT confkey FROM pg_constraint WHERE oid = $1",
             &[constraint.into()],
         )?;
         if has_all_keys && referenced.iter().flatten().all(|column| primary.contains(column)) {
@@ -120,7 +108,7 @@ pub fn invalidate_local_keys(rel: pg_sys::Oid, has_all_keys: bool) -> Result<(),
 /// Refuses another node's TRUNCATE if a table of this node alone references the table. That node could neither
 /// see the foreign key nor empty the table, and here the rows would be deleted, with the key's action.
 pub fn refuse_truncate_for_own_table(rel: pg_sys::Oid) -> Result<(), Report> {
-    let Some(own) = local_keys(rel)?.first().map(|key| key.table) else { return Ok(()) };
+    let Some(own) = local_keys(rel)?.first().map(|[_, table]| *table) else { return Ok(()) };
     Err(Report::not_supported("cannot truncate a table referenced in a foreign key constraint")
         .detail(format!(
             "Table {}, which only one node has, references {}.",

@@ -27,11 +27,11 @@ pub fn register(table: TableId, rel: pg_sys::Oid, log: Option<TableLog>) -> Resu
 /// Makes the triggers that `pg_upgrade` has left out, as it does with all internal ones. To be called before this node
 /// serves.
 pub fn restore_triggers() -> Result<(), Report> {
-    let lacking = queries::look_up::<Vec<pg_sys::Oid>>(
+    let lacking = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
-             SELECT c.oid FROM shardman.replicated_table AS t JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
-             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid OPERATOR(pg_catalog.=) c.oid
-                                   AND tgfoid OPERATOR(pg_catalog.=) 'shardman.replicate_changes()'::pg_catalog.regprocedure))",
+             SELECT c.oid FROM shardman.replicated_table AS t JOIN pg_class AS c ON c.oid = t.rel
+             WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid
+                                   AND tgfoid = 'shardman.replicate_changes()'::regprocedure))",
         &[],
     )?;
     let _own_work = OwnWork::begin();

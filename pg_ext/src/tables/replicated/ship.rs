@@ -198,14 +198,9 @@ pub unsafe fn present_rows(
                     writer.bytes.push(change.code());
                     writer.key(slot)?;
                     let is_new = seen.insert(writer.bytes[start + 1..].to_vec());
+                    let mode = pg_sys::LockTupleMode::LockTupleNoKeyExclusive;
                     let exists = is_new
-                        && pg_sys::RelationFindReplTupleByIndex(
-                            relation,
-                            index,
-                            pg_sys::LockTupleMode::LockTupleNoKeyExclusive,
-                            slot,
-                            found,
-                        );
+                        && pg_sys::RelationFindReplTupleByIndex(relation, index, mode, slot, found);
                     if !is_new || exists != (change == Change::Present) {
                         writer.bytes.truncate(start);
                         continue;
@@ -288,10 +283,7 @@ impl Outgoing {
     }
 
     fn collect(&mut self) -> Result<(), Report> {
-        match self.under_way.take() {
-            Some(calling) => calling.collect().map_err(needs_all_nodes),
-            None => Ok(()),
-        }
+        self.under_way.take().map_or(Ok(()), Calling::collect).map_err(needs_all_nodes)
     }
 
     /// Waits until all nodes have applied what was sent.

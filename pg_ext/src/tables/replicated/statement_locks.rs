@@ -16,6 +16,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{database, registry};
 use crate::node::identity;
 use crate::node::session_kind::is_node_session;
+use crate::tables::calls::entry_at;
 use crate::txn::in_doubt;
 
 /// A statement that is about to run and has locked what it will write: its
@@ -97,14 +98,9 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         if is_node_session() {
             return Ok(());
         }
-        let rel_of = |index: u32| {
-            let entry: *mut pg_sys::RangeTblEntry =
-                pg_sys::list_nth((*planned).rtable, index as i32 - 1).cast();
-            (*entry).relid
-        };
         let written = (*planned).resultRelations;
         if !written.is_null() && (*written).length == 1 {
-            let rel = rel_of(pg_sys::list_nth_int(written, 0) as u32);
+            let rel = (*entry_at((*planned).rtable, pg_sys::list_nth_int(written, 0) as u32)).relid;
             if let Some(table) = registry()?.triggered_of(rel) {
                 let lock = root_of(rel)
                     .is_none()
@@ -134,24 +130,21 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         if (*planned).rowMarks.is_null() || is_referential_check() && shares_keys() {
             return Ok(());
         }
-        lock_marked(statement, &rel_of)
+        lock_marked(statement)
     }
 }
 
 /// Locks what FOR UPDATE and FOR SHARE ask for, following the wait policy: rows that another node has locked are not
 /// locked here.
 ///
-/// SAFETY: `statement` is about to be started; `rel_of` gives the relation of a range table index.
-unsafe fn lock_marked(
-    statement: *mut pg_sys::QueryDesc,
-    rel_of: &dyn Fn(u32) -> pg_sys::Oid,
-) -> Result<(), Report> {
+/// SAFETY: `statement` is about to be started.
+unsafe fn lock_marked(statement: *mut pg_sys::QueryDesc) -> Result<(), Report> {
     let registry = registry()?;
     let (mut awaited, mut at_once) = (Vec::new(), Vec::new());
     // SAFETY: `statement` has its plan; a list of PlanRowMark.
     unsafe {
         for mark in cells::<pg_sys::PlanRowMark>((*(*statement).plannedstmt).rowMarks) {
-            let rel = rel_of((*mark).rti);
+            let rel = (*entry_at((*(*statement).plannedstmt).rtable, (*mark).rti)).relid;
             let Some(table) = registry.triggered_of(rel) else { continue };
             if (*mark).markType >= pg_sys::RowMarkType::ROW_MARK_REFERENCE {
                 continue;

@@ -45,7 +45,7 @@ pub unsafe fn after(
         let descriptor = (*relation).rd_att;
         let key = Key::of(relation);
         let mut keys = Vec::new();
-        let unique = Keys::of(relation, table.table_id)?;
+        let unique = Keys::of(relation, table.table_id);
         let references = References::of(relation)?;
         let (mut before, mut after) = (Referred::default(), Referred::default());
         for (store, referred) in [(old, &mut before), (new, &mut after)] {
@@ -82,13 +82,8 @@ pub unsafe fn after(
         } else if overlaps {
             present_rows(relation, &key, [old, new], &mut writer, &mut collect)?;
         } else {
-            changes(
-                descriptor,
-                [old, new],
-                replication::Change::Delete,
-                &mut writer,
-                &mut collect,
-            )?;
+            let gone = replication::Change::Delete;
+            changes(descriptor, [old, new], gone, &mut writer, &mut collect)?;
         }
         collect(&mut writer.bytes)?;
         writer.finish();

@@ -141,10 +141,9 @@ fn decide() -> Result<(), Report> {
     let mut entry = RowEntry { transaction, kind, parts: buffer::parts() };
     if entry.size() > PIECE_BYTES {
         // Nothing is decided yet, so an error or a cancel simply aborts the transaction.
-        entry
-            .parts
-            .iter_mut()
-            .try_for_each(|part| send_pieces(transaction, Arc::make_mut(part)))?;
+        for part in &mut entry.parts {
+            send_pieces(transaction, Arc::make_mut(part))?;
+        }
     }
     PROPOSAL.set(Some(Proposal { transaction, kind, positions: Vec::new() }));
     if let Some(place) = my_backend_slot() {
@@ -160,11 +159,7 @@ fn decide() -> Result<(), Report> {
             RowEntryKind::Intent => error.rethrow(),
         })
         .execute()?;
-    PROPOSAL.with_borrow_mut(|proposal| {
-        if let Some(proposal) = proposal {
-            proposal.positions.clone_from(&positions);
-        }
-    });
+    PROPOSAL.set(Some(Proposal { transaction, kind, positions: positions.clone() }));
     if kind == RowEntryKind::Intent {
         return take_turn(&positions);
     }
@@ -194,12 +189,11 @@ fn send_pieces(transaction: TransactionName, part: &mut RowPart) -> Result<(), R
         let request = Request::Propose(MetadataCommand::RowLog(bring));
         loop {
             match log_client::try_ask(&request)? {
-                Ok(Response::Proposed { outcome: Outcome::Applied, .. }) => break,
-                Ok(Response::Proposed {
-                    outcome: Outcome::Refused(Refusal::RowLog(why)), ..
-                }) => {
-                    return Err(refused(why));
-                }
+                Ok(Response::Proposed { outcome, .. }) => match outcome {
+                    Outcome::Applied => break,
+                    Outcome::Refused(Refusal::RowLog(why)) => return Err(refused(why)),
+                    other => return Err(unexpected(other)),
+                },
                 Ok(other) => return Err(unexpected(other)),
                 // Sending a piece twice is harmless.
                 Err(RaftError::OutcomeUnknown) if Instant::now() < deadline => {

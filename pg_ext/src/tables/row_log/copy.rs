@@ -5,17 +5,14 @@ use std::collections::BTreeSet;
 
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::Report;
-use pg::relation::owner_name;
-use pg::rows::parse;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
-use pgrx::spi::quote_literal;
 
 use super::{position, progress, sql};
-use crate::catalog::{Member, ReplicatedTable, registry};
+use crate::catalog::Member;
 use crate::rpc::autonomous::AutonomousConnection;
-use crate::rpc::node_session::EFFECTIVE_USER;
-use crate::tables::replicated::bring_up_to_date;
+use crate::rpc::query::RemoteQuery;
+use crate::tables::replicated::{OwnedCopy, act_as, bring_up_to_date, copies_and_sources};
 use crate::timeouts::ROW_LOG_COPY_TIMEOUT;
 
 /// Whether this node has missed entries that are gone.
@@ -26,7 +23,7 @@ pub fn is_due(log: RowLogId) -> Result<bool, Report> {
 
 /// Makes this node's copies equal to another's, and its position with them.
 pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
-    let (others, tables) = in_transaction(|| sources_and_tables(log, own))?;
+    let (tables, others) = in_transaction(|| copies_and_sources(Some(log), own))?;
     let mut last = None;
     for member in &others {
         match fetch_from(log, member, &tables) {
@@ -44,27 +41,15 @@ pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
     }))
 }
 
-type Owned = (ReplicatedTable, String);
-
-fn sources_and_tables(log: RowLogId, own: &Member) -> Result<(Vec<Member>, Vec<Owned>), Report> {
-    let registry = registry()?;
-    let active = registry.members().iter().filter(|it| it.is_active && it.id != own.id);
-    let tables = registry.replicated_tables().into_iter().filter(|it| it.log == Some(log));
-    let tables = tables.map(|table| (table, owner_name(table.rel))).collect();
-    Ok((active.cloned().collect(), tables))
-}
-
 /// Copies the tables from one node. Returns `None` if that node is not ahead of this one.
 fn fetch_from(
     log: RowLogId,
     member: &Member,
-    tables: &[Owned],
+    tables: &[OwnedCopy],
 ) -> Result<Option<RowLogPosition>, Report> {
-    let mut session =
-        AutonomousConnection::open_member_session_within(member, ROW_LOG_COPY_TIMEOUT)?;
-    session.rows("BEGIN ISOLATION LEVEL REPEATABLE READ")?;
-    let there = session.value(&format!("SELECT shardman.local_log_position({log})"))?;
-    let there = RowLogPosition(parse(&there)?);
+    let mut session = AutonomousConnection::to_member(member, ROW_LOG_COPY_TIMEOUT)?;
+    session.ask("BEGIN ISOLATION LEVEL REPEATABLE READ")?;
+    let there = RowLogPosition(session.call("local_log_position", &[&i64::from(log.0)])?.one()?);
     if there <= progress::position(log) {
         return Ok(None);
     }
@@ -72,13 +57,13 @@ fn fetch_from(
     // One transaction: rows and position belong together.
     in_transaction(|| {
         for (table, owner) in tables {
-            session.rows(&format!("SET {EFFECTIVE_USER} TO {}", quote_literal(owner)))?;
+            act_as(&mut session, owner)?;
             bring_up_to_date(&mut session, *table)?;
         }
         position::record(log, there)
     })?;
     progress::advance(log, there);
-    session.rows("COMMIT")?;
+    session.ask("COMMIT")?;
     Ok(Some(there))
 }
 
@@ -86,12 +71,11 @@ fn fetch_from(
 fn check_tables(
     session: &mut AutonomousConnection,
     log: RowLogId,
-    tables: &[Owned],
+    tables: &[OwnedCopy],
 ) -> Result<(), Report> {
-    let there = session.column(&format!(
-        "SELECT pg_catalog.concat(table_id, ' ', shape) FROM shardman.replicated_table
-         WHERE log_id OPERATOR(pg_catalog.=) {log}"
-    ))?;
+    let sql = "SELECT pg_catalog.concat(table_id, ' ', shape) FROM shardman.replicated_table
+         WHERE log_id OPERATOR(pg_catalog.=) $1";
+    let there: Vec<String> = session.ask(RemoteQuery::new(sql, &[&i64::from(log.0)]))?.all()?;
     let here = tables.iter().map(|(table, _)| format!("{} {}", table.table_id, table.shape));
     if BTreeSet::from_iter(there) == here.collect() {
         return Ok(());

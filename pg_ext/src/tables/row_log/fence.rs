@@ -3,18 +3,16 @@
 use std::ffi::c_void;
 
 use cluster::ddl::NodeCommand;
-use cluster::metadata::{MetadataCommand, Outcome, Refusal};
+use cluster::metadata::{Outcome, Refusal};
 use cluster::row_log::{RowLogAnswer, RowLogCommand, RowLogId, RowLogPosition, RowLogRefusal};
 use cluster::{TableId, TokenId};
 use pg::Report;
-use pg::relation::printed_name;
+use pg::relation::{printed_name, table_of_index};
 use pgrx::prelude::*;
-use raft::{Request, Response};
 
-use super::refusal::{no_majority, refused, unexpected};
+use super::refusal::{refused, unexpected};
 use super::{buffer, copy, progress, sql};
 use crate::catalog::{ActingAs, ReplicatedTable, note_shape, queries, registry};
-use crate::node::log_client;
 use crate::schema_change::{self, send};
 use crate::timeouts::ROW_LOG_FENCE_TIMEOUT;
 
@@ -73,19 +71,11 @@ fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<()
     }
     buffer::record_fence(table.table_id, table.shape, token);
     let command = RowLogCommand::Fence { log, table: table.table_id, token };
-    let request = Request::Propose(MetadataCommand::RowLog(command));
-    let answer = log_client::try_ask(&request)?;
-    let answer = answer.map_err(|error| no_majority(error, "change a table with a log"))?;
-    let tail = match answer {
-        Response::Proposed { outcome: Outcome::RowLog(RowLogAnswer::Fenced { tail }), .. } => tail,
+    let tail = match sql::outcome_of(command, "change a table with a log")? {
+        Outcome::RowLog(RowLogAnswer::Fenced { tail }) => tail,
         // A commit has failed after it removed the log. The table can still be dropped or made a local one.
-        Response::Proposed {
-            outcome: Outcome::Refused(Refusal::RowLog(RowLogRefusal::UnknownLog { .. })),
-            ..
-        } => return Ok(()),
-        Response::Proposed { outcome: Outcome::Refused(Refusal::RowLog(refusal)), .. } => {
-            return Err(refused(refusal));
-        }
+        Outcome::Refused(Refusal::RowLog(RowLogRefusal::UnknownLog { .. })) => return Ok(()),
+        Outcome::Refused(Refusal::RowLog(refusal)) => return Err(refused(refusal)),
         other => return Err(unexpected(other)),
     };
     wait_for_fence(log, table.table_id, tail, token)?;
@@ -94,12 +84,8 @@ fn set_fence(table: ReplicatedTable, log: RowLogId, token: TokenId) -> Result<()
 }
 
 /// Fences a table, or the table of an index, if it has a log.
-#[allow(unsafe_code)]
 pub fn before_change(rel: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: a syscache lookup.
-    let table = unsafe { pg_sys::IndexGetRelation(rel, true) };
-    let table = if table == pg_sys::InvalidOid { rel } else { table };
-    match registry()?.logged_of(table) {
+    match registry()?.logged_of(table_of_index(rel)) {
         Some((table, log)) => fence(table, log),
         None => Ok(()),
     }
@@ -119,9 +105,9 @@ pub fn before_addition(rel: pg_sys::Oid) -> Result<(), Report> {
 pub fn before_reference(rel: pg_sys::Oid) -> Result<(), Report> {
     let referenced = {
         let _acting = ActingAs::owner_of_the_catalogs();
-        Spi::get_one_with_args::<Vec<pg_sys::Oid>>(
-            "SELECT pg_catalog.array_agg(DISTINCT confrelid) FROM pg_catalog.pg_constraint
-             WHERE conrelid OPERATOR(pg_catalog.=) $1 AND contype OPERATOR(pg_catalog.=) 'f'",
+        pg::query::get_one::<Vec<pg_sys::Oid>>(
+            "SELECT array_agg(DISTINCT confrelid) FROM pg_constraint
+             WHERE conrelid = $1 AND contype = 'f'",
             &[rel.into()],
         )?
     };
@@ -134,9 +120,9 @@ pub fn before_drop(rel: pg_sys::Oid) -> Result<(), Report> {
     if registry()?.logged_of(rel).is_none() {
         return Ok(());
     }
-    let others = queries::look_up::<Vec<pg_sys::Oid>>(
-        "SELECT pg_catalog.array_agg(DISTINCT other) FROM pg_catalog.pg_constraint, pg_catalog.unnest(ARRAY[conrelid, confrelid]) AS other
-         WHERE $1 OPERATOR(pg_catalog.=) ANY (ARRAY[conrelid, confrelid]) AND contype OPERATOR(pg_catalog.=) 'f'",
+    let others = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
+        "SELECT array_agg(DISTINCT other) FROM pg_constraint, unnest(ARRAY[conrelid, confrelid]) AS other
+         WHERE $1 = ANY (ARRAY[conrelid, confrelid]) AND contype = 'f'",
         &[rel.into()],
     )?;
     others.unwrap_or_default().into_iter().try_for_each(before_change)

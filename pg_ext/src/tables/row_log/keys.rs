@@ -5,12 +5,12 @@
 #![allow(unsafe_code)]
 
 use cluster::TableId;
-use pg::lists::oids;
+use pg::compat;
 use pg::strings::text_of;
-use pg::{Report, compat};
 use pgrx::prelude::*;
 
 use crate::catalog::value_hash::{ValueHash, fnv};
+use crate::tables::replicated::each_unique_index;
 
 /// Unique keys of a table.
 pub struct Keys {
@@ -37,29 +37,22 @@ impl Keys {
     ///
     /// # Safety
     /// `relation` is open and locked.
-    pub unsafe fn of(relation: pg_sys::Relation, table: TableId) -> Result<Keys, Report> {
+    pub unsafe fn of(relation: pg_sys::Relation, table: TableId) -> Keys {
         // SAFETY: `relation` is open and locked; indexes are opened, read and closed.
         unsafe {
             let mut keys = Keys { indexes: Vec::new(), shared: None };
-            let list = pg_sys::RelationGetIndexList(relation);
-            for oid in oids(list) {
-                let index = pg_sys::index_open(oid, pg_sys::AccessShareLock as i32);
-                let form = (*index).rd_index;
-                if (*form).indisunique || (*form).indisexclusion {
-                    let name = text_of((*(*index).rd_rel).relname.data.as_ptr());
-                    match columns(relation, index) {
-                        Some(columns) => keys.indexes.push(Unique {
-                            seed: seed(table, &name),
-                            columns,
-                            nulls_are_equal: (*form).indnullsnotdistinct,
-                        }),
-                        None => keys.shared = Some(seed(table, "")),
-                    }
+            each_unique_index(relation, |index, _| {
+                let name = text_of((*(*index).rd_rel).relname.data.as_ptr());
+                match columns(relation, index) {
+                    Some(columns) => keys.indexes.push(Unique {
+                        seed: seed(table, &name),
+                        columns,
+                        nulls_are_equal: (*(*index).rd_index).indnullsnotdistinct,
+                    }),
+                    None => keys.shared = Some(seed(table, "")),
                 }
-                pg_sys::index_close(index, pg_sys::AccessShareLock as i32);
-            }
-            pg_sys::list_free(list);
-            Ok(keys)
+            });
+            keys
         }
     }
 

@@ -5,17 +5,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cluster::row_log::RowLogId;
-use pg::rows::select;
+use pg::query::select;
 use pg::transaction::{catching_errors, in_transaction};
 use pg::{Report, clock};
 use pgrx::prelude::*;
-use raft::{Request, Response};
 
-use super::refusal::unexpected;
-use super::{applier, progress};
+use super::{applier, progress, sql};
 use crate::catalog;
 use crate::node::identity::{my_identity, my_identity_if_any};
-use crate::node::log_client;
 use crate::node::worker::{LastError, Workers, end_orphans};
 use crate::timeouts::{
     ROW_LOG_BLOCKER_CHECK_INTERVAL, ROW_LOG_IDLE_BLOCKER_TIMEOUT, ROW_LOG_LAUNCH_INTERVAL,
@@ -48,13 +45,13 @@ impl Launcher {
         {
             self.checked_at = Some(Instant::now());
             let done = self.start_appliers();
-            self.last_error.note("could not look at logs", done);
+            self.last_error.note("could not start the workers of logs", done);
         }
         if self.workers.is_empty() {
             return ROW_LOG_LAUNCH_INTERVAL;
         }
         if let Err(report) = self.cancel_blockers() {
-            log!("shardman: could not look at who holds up a log: {}", report.message);
+            log!("shardman: could not check which transactions block a log: {}", report.message);
         }
         ROW_LOG_BLOCKER_CHECK_INTERVAL
     }
@@ -64,10 +61,7 @@ impl Launcher {
         if !is_ready || my_identity_if_any()?.is_none() {
             return Ok(());
         }
-        let view = match catching_errors(|| log_client::ask(&Request::RowLogs))? {
-            Response::RowLogs(view) => view,
-            other => return Err(unexpected(other)),
-        };
+        let view = catching_errors(sql::local_view)?;
         self.workers.reap();
         let logs: Vec<_> = view.logs.iter().map(|log| log.id).collect();
         progress::retain_slots(&logs);
@@ -128,12 +122,12 @@ fn is_joining() -> Result<bool, Report> {
 fn blockers_of(worker: i32) -> Result<Vec<(i32, bool)>, Report> {
     let rows = select::<(i32, Option<bool>)>(
         "WITH RECURSIVE blocker(pid) AS (
-             SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids($1))
+             SELECT unnest(pg_blocking_pids($1))
              UNION
-             SELECT pg_catalog.unnest(pg_catalog.pg_blocking_pids(pid)) FROM blocker WHERE pid > 0)
-         SELECT a.pid, a.state OPERATOR(pg_catalog.=) ANY (ARRAY['idle in transaction', 'idle in transaction (aborted)'])
-         FROM blocker JOIN pg_catalog.pg_stat_activity AS a ON a.pid = blocker.pid
-         WHERE a.backend_type OPERATOR(pg_catalog.=) 'client backend'",
+             SELECT unnest(pg_blocking_pids(pid)) FROM blocker WHERE pid > 0)
+         SELECT a.pid, a.state = ANY (ARRAY['idle in transaction', 'idle in transaction (aborted)'])
+         FROM blocker JOIN pg_stat_activity AS a ON a.pid = blocker.pid
+         WHERE a.backend_type = 'client backend'",
         &[worker.into()],
     )?;
     let rows = rows.into_iter().map(|(pid, is_idle)| (pid, is_idle == Some(true)));

@@ -5,7 +5,7 @@ use pg::Report;
 use pg::rows::{parse_all, parse_first};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, catalog, queries, read_latest};
+use crate::catalog::{ActingAs, catalog, queries};
 
 /// Records that the current transaction applies an entry. It writes directly to the heap and its index, so no
 /// privileges and no snapshot are needed.
@@ -29,7 +29,7 @@ pub fn record(log: RowLogId, position: RowLogPosition) -> Result<(), Report> {
 
 /// The last entry that is in this database, as of now.
 pub fn applied(log: RowLogId) -> Result<Option<RowLogPosition>, Report> {
-    let rows = read_latest(
+    let rows = queries::read_latest_uncached(
         catalog(c"row_log_applied")?,
         &format!(
             "SELECT position FROM shardman.row_log_applied
@@ -61,9 +61,9 @@ pub fn seen(log: RowLogId) -> Result<RowLogPosition, Report> {
 /// Deletes the recorded positions before `last`.
 pub fn clear(log: RowLogId, last: RowLogPosition) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run_with_args(
+    pg::query::update(
         "DELETE FROM shardman.row_log_applied
-         WHERE log_id OPERATOR(pg_catalog.=) $1 AND position OPERATOR(pg_catalog.<) $2",
+         WHERE log_id = $1 AND position < $2",
         &[(log.0 as i32).into(), (last.0 as i64).into()],
-    )?)
+    )
 }

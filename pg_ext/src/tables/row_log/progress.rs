@@ -55,7 +55,7 @@ impl Memory {
 /// The slot of a log, which is allocated on first use. None before the server has started up; there are as many as logs
 /// can be, and those of removed ones are freed by [`retain_slots`].
 pub fn slot(log: RowLogId) -> Option<&'static Slot> {
-    let memory = row_logs()?;
+    let memory = ROW_LOGS.get()?;
     let find = || memory.slots.iter().find(|slot| slot.log.load(Ordering::Acquire) == log.0);
     loop {
         if let Some(found) = find() {
@@ -76,7 +76,7 @@ pub fn slot(log: RowLogId) -> Option<&'static Slot> {
 
 /// Frees the slots of all logs but these.
 pub fn retain_slots(logs: &[RowLogId]) {
-    let Some(memory) = row_logs() else { return };
+    let Some(memory) = ROW_LOGS.get() else { return };
     for slot in &memory.slots {
         let log = RowLogId(slot.log.load(Ordering::Acquire));
         if log.0 != 0 && !logs.contains(&log) {
@@ -95,7 +95,7 @@ pub fn position(log: RowLogId) -> RowLogPosition {
 /// Publishes that all entries up to `to` are committed here. Raises nothing.
 #[allow(unsafe_code)]
 pub fn advance(log: RowLogId, to: RowLogPosition) {
-    let (Some(slot), Some(memory)) = (slot(log), row_logs()) else { return };
+    let (Some(slot), Some(memory)) = (slot(log), ROW_LOGS.get()) else { return };
     slot.position.fetch_max(to.0, Ordering::AcqRel);
     // SAFETY: the variable was initialized at start-up; it takes a spinlock and sets latches.
     unsafe { pg_sys::ConditionVariableBroadcast(memory.moved.get()) }
@@ -108,7 +108,7 @@ pub fn wait_for(log: RowLogId, wanted: RowLogPosition, timeout: Duration) -> boo
     if position(log) >= wanted {
         return true;
     }
-    let Some(memory) = row_logs() else { return false };
+    let Some(memory) = ROW_LOGS.get() else { return false };
     let deadline = Instant::now() + timeout;
     let moved = memory.moved.get();
     // SAFETY: the variable was initialized at start-up; an error on the way, or the end of the transaction, takes this
@@ -123,10 +123,4 @@ pub fn wait_for(log: RowLogId, wanted: RowLogPosition, timeout: Duration) -> boo
         pg_sys::ConditionVariableCancelSleep();
     }
     position(log) >= wanted
-}
-
-/// How far this node has applied row logs; `None` before the server has started
-/// up.
-pub fn row_logs() -> Option<&'static Memory> {
-    ROW_LOGS.get()
 }

@@ -18,6 +18,7 @@ use crate::catalog::own_work::is_own_work;
 use crate::catalog::{ReplicatedTable, database, loaded_registry, registry};
 use crate::node::{identity, log_client};
 use crate::settings::{self, ConsistencyModel};
+use crate::tables::calls::entry_at;
 use crate::tables::replicated::{is_applying, is_referential_check};
 use crate::timeouts::ROW_LOG_READ_TIMEOUT;
 use crate::txn::statement_snapshot::{self, renew_snapshot};
@@ -92,12 +93,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         }
         let locked: Vec<pg_sys::Oid> = cells::<pg_sys::PlanRowMark>((*planned).rowMarks)
             .filter(|mark| (**mark).markType < pg_sys::RowMarkType::ROW_MARK_REFERENCE)
-            .map(|mark| {
-                let at = (*mark).rti as i32 - 1;
-                let entry: *mut pg_sys::RangeTblEntry =
-                    pg_sys::list_nth((*planned).rtable, at).cast();
-                (*entry).relid
-            })
+            .map(|mark| (*entry_at((*planned).rtable, (*mark).rti)).relid)
             .collect();
         for (table, log) in tables {
             let is_locked = locked.contains(&table.rel);

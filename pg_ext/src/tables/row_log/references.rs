@@ -60,11 +60,10 @@ impl References {
         // SAFETY: `relation` is open and locked; lists of the relation cache are read before anything else may change
         // them.
         unsafe {
-            let triggers = (*relation).trigdesc;
-            let count = triggers.as_ref().map_or(0, |all| all.numtriggers as usize);
             let mut others = Vec::new();
-            for at in 0..count {
-                let trigger = &*(*triggers).triggers.add(at);
+            for trigger in
+                (*relation).trigdesc.as_ref().into_iter().flat_map(|it| fdw::triggers_in(it))
+            {
                 let is_of_referred =
                     pg_sys::RI_FKey_trigger_type(trigger.tgfoid) == pg_sys::RI_TRIGGER_PK as i32;
                 let other = (trigger.tgconstrrelid, trigger.tgconstraint);

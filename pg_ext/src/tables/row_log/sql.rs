@@ -105,13 +105,19 @@ pub fn remove_postponed() -> Result<(), Report> {
 }
 
 fn propose(command: RowLogCommand) -> Result<Option<RowLogAnswer>, Report> {
+    match outcome_of(command, "change the logs of the cluster")? {
+        Outcome::Applied => Ok(None),
+        Outcome::RowLog(answer) => Ok(Some(answer)),
+        Outcome::Refused(Refusal::RowLog(refusal)) => Err(refused(refusal)),
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Proposes a command. Without a majority, the error says that this node could not do `what`.
+pub fn outcome_of(command: RowLogCommand, what: &str) -> Result<Outcome, Report> {
     let answer = log_client::try_ask(&Request::Propose(MetadataCommand::RowLog(command)))?;
-    match answer.map_err(|error| no_majority(error, "change the logs of the cluster"))? {
-        Response::Proposed { outcome: Outcome::Applied, .. } => Ok(None),
-        Response::Proposed { outcome: Outcome::RowLog(answer), .. } => Ok(Some(answer)),
-        Response::Proposed { outcome: Outcome::Refused(Refusal::RowLog(refusal)), .. } => {
-            Err(refused(refusal))
-        }
+    match answer.map_err(|error| no_majority(error, what))? {
+        Response::Proposed { outcome, .. } => Ok(outcome),
         other => Err(unexpected(other)),
     }
 }
@@ -207,23 +213,23 @@ fn local_log_position(log: i32) -> i64 {
 /// is not of the same log, or one whose values do not hash alike on both sides.
 pub fn check_table(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let constraint = Spi::get_one_with_args::<String>(
-        "SELECT pg_catalog.min(k.conname::pg_catalog.text) FROM pg_catalog.pg_constraint AS k
-         WHERE k.contype OPERATOR(pg_catalog.=) 'f'
-           AND (k.conrelid OPERATOR(pg_catalog.=) $1 OR k.confrelid OPERATOR(pg_catalog.=) $1)
+    let constraint = pg::query::get_one::<String>(
+        "SELECT min(k.conname::text) FROM pg_constraint AS k
+         WHERE k.contype = 'f'
+           AND (k.conrelid = $1 OR k.confrelid = $1)
            AND (NOT EXISTS (
                     SELECT FROM shardman.replicated_table AS own
-                         JOIN shardman.replicated_table AS other ON other.log_id OPERATOR(pg_catalog.=) own.log_id
-                    WHERE own.rel OPERATOR(pg_catalog.=) k.conrelid AND other.rel OPERATOR(pg_catalog.=) k.confrelid)
+                         JOIN shardman.replicated_table AS other ON other.log_id = own.log_id
+                    WHERE own.rel = k.conrelid AND other.rel = k.confrelid)
                 OR EXISTS (
-                    SELECT FROM ROWS FROM (pg_catalog.unnest(k.conkey), pg_catalog.unnest(k.confkey)) AS pair(own, other)
-                         JOIN pg_catalog.pg_attribute AS own
-                              ON own.attrelid OPERATOR(pg_catalog.=) k.conrelid AND own.attnum OPERATOR(pg_catalog.=) pair.own
-                         JOIN pg_catalog.pg_attribute AS other
-                              ON other.attrelid OPERATOR(pg_catalog.=) k.confrelid AND other.attnum OPERATOR(pg_catalog.=) pair.other
-                    WHERE own.atttypid OPERATOR(pg_catalog.<>) other.atttypid
-                       OR EXISTS (SELECT FROM pg_catalog.pg_collation AS c
-                                  WHERE c.oid OPERATOR(pg_catalog.=) ANY (ARRAY[own.attcollation, other.attcollation])
+                    SELECT FROM ROWS FROM (unnest(k.conkey), unnest(k.confkey)) AS pair(own, other)
+                         JOIN pg_attribute AS own
+                              ON own.attrelid = k.conrelid AND own.attnum = pair.own
+                         JOIN pg_attribute AS other
+                              ON other.attrelid = k.confrelid AND other.attnum = pair.other
+                    WHERE own.atttypid <> other.atttypid
+                       OR EXISTS (SELECT FROM pg_collation AS c
+                                  WHERE c.oid = ANY (ARRAY[own.attcollation, other.attcollation])
                                     AND NOT c.collisdeterministic)))",
         &[rel.into()],
     )?;

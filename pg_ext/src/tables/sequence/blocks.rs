@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use cluster::SequenceId;
+use pg::session;
 use pg::shared_memory::{Shared, SharedLock};
-use pg::{Report, session};
 use pgrx::prelude::*;
 
 /// The blocks of this node's sequences.
@@ -64,18 +64,14 @@ fn candidate_slots(rel: pg_sys::Oid) -> impl Iterator<Item = &'static Slot> {
 
 /// Draws by `next` if this node's block has a value left. `next` runs under a
 /// lightweight lock: it must not wait for heavy locks.
-pub fn draw(
-    rel: pg_sys::Oid,
-    id: SequenceId,
-    next: impl FnOnce() -> Result<i64, Report>,
-) -> Result<Option<i64>, Report> {
+pub fn draw(rel: pg_sys::Oid, id: SequenceId, next: impl FnOnce() -> i64) -> Option<i64> {
     let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_SHARED);
     let slot = candidate_slots(rel).find(|slot| is_of(slot, rel, id, file));
     let has_value = slot.is_some_and(|slot| {
         slot.left.load(Ordering::Relaxed) > 0 && slot.left.fetch_sub(1, Ordering::Relaxed) > 0
     });
-    let value = if has_value { next().map(Some) } else { Ok(None) };
+    let value = has_value.then(next);
     held.release();
     value
 }
@@ -98,12 +94,7 @@ fn is_of(slot: &Slot, rel: pg_sys::Oid, id: SequenceId, file: u32) -> bool {
 /// without waiting for heavyweight locks. That is on disk before a value is drawn: a server restored from its WAL shows
 /// which values may be in use.
 #[allow(unsafe_code)]
-pub fn install(
-    rel: pg_sys::Oid,
-    id: SequenceId,
-    count: u32,
-    begin: impl FnOnce() -> Result<(), Report>,
-) -> Result<(), Report> {
+pub fn install(rel: pg_sys::Oid, id: SequenceId, count: u32, begin: impl FnOnce()) {
     let file = file_of(rel);
     let held = Held::take(pg_sys::LWLockMode::LW_EXCLUSIVE);
     let own = candidate_slots(rel).find(|slot| slot.rel.load(Ordering::Relaxed) == rel.to_u32());
@@ -114,20 +105,18 @@ pub fn install(
         slot.rel.store(rel.to_u32(), Ordering::Relaxed);
         slot.id.store(id.0, Ordering::Relaxed);
         slot.file.store(file, Ordering::Relaxed);
-        let begun = begin();
+        begin();
         let ours = INSTALLING + i64::from(session::process_id());
         slot.left.store(ours, Ordering::Relaxed);
         held.release();
-        begun?;
         // SAFETY: the end of what this process has written last.
         unsafe { pg_sys::XLogFlush(pg_sys::XactLastRecEnd) };
         // Another backend may have set the sequence meanwhile, which has made the block void.
         let (count, order) = (i64::from(count), Ordering::Relaxed);
         slot.left.compare_exchange(ours, count, order, order).ok();
-        return Ok(());
+        return;
     }
     held.release();
-    Ok(())
 }
 
 /// Discards what is left of a sequence's block.

@@ -7,7 +7,8 @@ use cluster::LogIndex;
 use cluster::metadata::{MetadataCommand, Outcome, Refusal, SequenceBlock, SequenceBounds};
 use pg::compat::{self, raw};
 use pg::relation::qualified_name;
-use pg::strings::text_of;
+use pg::session::user_id;
+use pg::syscache::relation_name;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -22,6 +23,8 @@ use crate::node::log_client;
 const ATTEMPTS: u32 = 3;
 /// The sub-id of the object lock that serializes refills. Nothing else locks a relation with it.
 const REFILL: u16 = 1;
+/// The privileges of which one is needed to draw values.
+const DRAW: u32 = pg_sys::ACL_USAGE | pg_sys::ACL_UPDATE;
 
 thread_local! {
     /// The sequence that this transaction has locked last.
@@ -42,13 +45,13 @@ fn next_value(rel: pg_sys::Oid, checks_permissions: bool) -> Result<i64, Report>
     lock(rel);
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(native(rel, checks_permissions)) };
-    let next = || Ok(native(rel, checks_permissions));
+    let next = || native(rel, checks_permissions);
     loop {
-        if let Some(value) = blocks::draw(rel, sequence.id, next)? {
+        if let Some(value) = blocks::draw(rel, sequence.id, next) {
             return Ok(value);
         }
         if checks_permissions {
-            check_privileges(rel)?;
+            check_privileges(rel, DRAW)?;
         }
         refill(sequence)?;
     }
@@ -58,7 +61,7 @@ fn next_value(rel: pg_sys::Oid, checks_permissions: bool) -> Result<i64, Report>
 #[pg_extern(sql = false)]
 fn unused_value(rel: pg_sys::Oid) -> i64 {
     let taken = || {
-        check_privileges(rel)?;
+        check_privileges(rel, DRAW)?;
         let known = registry()?;
         match known.sequence(rel) {
             Some(sequence) => {
@@ -100,12 +103,7 @@ fn read_given_values() -> Result<Vec<(pg_sys::Oid, i64)>, Report> {
         let (privileges, mut is_missing) = (pg_sys::ACL_SELECT as pg_sys::AclMode, false);
         // SAFETY: a syscache lookup, which sets `is_missing` for a relation that is gone.
         let result = unsafe {
-            pg_sys::pg_class_aclcheck_ext(
-                sequence.rel,
-                pg_sys::GetUserId(),
-                privileges,
-                &mut is_missing,
-            )
+            pg_sys::pg_class_aclcheck_ext(sequence.rel, user_id(), privileges, &mut is_missing)
         };
         if result == pg_sys::AclResult::ACLCHECK_OK {
             let last = metadata.last_given(sequence.id, &bounds_of(sequence)?);
@@ -148,17 +146,16 @@ fn lock(rel: pg_sys::Oid) {
     LOCKED.set(mine);
 }
 
+/// Fails like PostgreSQL's own functions unless the user has one of `privileges` on a sequence.
 #[allow(unsafe_code)]
-fn check_privileges(rel: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: syscache lookups; a palloc'd name or null.
-    let (allowed, name) = unsafe {
-        let privileges = (pg_sys::ACL_USAGE | pg_sys::ACL_UPDATE) as pg_sys::AclMode;
-        let result = pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), privileges);
-        (result == pg_sys::AclResult::ACLCHECK_OK, text_of(pg_sys::get_rel_name(rel)))
-    };
-    if allowed {
+pub fn check_privileges(rel: pg_sys::Oid, privileges: u32) -> Result<(), Report> {
+    // SAFETY: the lookup takes any OID.
+    let result =
+        unsafe { pg_sys::pg_class_aclcheck(rel, user_id(), privileges as pg_sys::AclMode) };
+    if result == pg_sys::AclResult::ACLCHECK_OK {
         return Ok(());
     }
+    let name = relation_name(rel);
     let denied = format!("permission denied for sequence {name}");
     Err(Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, denied))
 }
@@ -176,10 +173,7 @@ fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
         let Some(block) = take_block(sequence, &bounds, sequence.block_size)? else {
             return Err(exhausted(rel, &bounds));
         };
-        blocks::install(rel, sequence.id, block.count, || {
-            set_native(rel, block.first, false);
-            Ok(())
-        })?;
+        blocks::install(rel, sequence.id, block.count, || set_as_owner(rel, block.first, false));
     }
     // SAFETY: this transaction has taken the lock at the start of the function.
     unsafe { pg_sys::UnlockDatabaseObject(pg_sys::RelationRelationId, rel, REFILL, mode) };
@@ -187,9 +181,14 @@ fn refill(sequence: &ManagedSequence) -> Result<(), Report> {
 }
 
 /// Calls PostgreSQL's own `setval` as the extension's owner: a user who may draw values may lack the privilege.
+pub fn set_as_owner(rel: pg_sys::Oid, value: i64, is_called: bool) {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    set_native(rel, value, is_called);
+}
+
+/// Calls PostgreSQL's own `setval`.
 #[allow(unsafe_code)]
 pub fn set_native(rel: pg_sys::Oid, value: i64, is_called: bool) {
-    let _acting = ActingAs::owner_of_the_catalogs();
     // SAFETY: a guarded call of a function of (oid, bigint, boolean).
     unsafe {
         pgrx::direct_function_call_as_datum(
@@ -216,15 +215,11 @@ pub fn propose(command: MetadataCommand) -> Result<Option<SequenceBlock>, Report
     let mut attempt = 1;
     loop {
         match log_client::ask(&request) {
-            Ok(Response::Proposed { outcome: Outcome::SequenceBlock(block), .. }) => {
-                return Ok(Some(block));
-            }
-            Ok(Response::Proposed {
-                outcome: Outcome::Refused(Refusal::SequenceExhausted),
-                ..
-            }) => {
-                return Ok(None);
-            }
+            Ok(Response::Proposed { outcome, .. }) => match outcome {
+                Outcome::SequenceBlock(block) => return Ok(Some(block)),
+                Outcome::Refused(Refusal::SequenceExhausted) => return Ok(None),
+                _ => return Err(log_client::unexpected_answer()),
+            },
             Ok(_) => return Err(log_client::unexpected_answer()),
             // A block whose answer was lost only leaves a gap.
             Err(report)

@@ -1,26 +1,18 @@
 //! Discards blocks that a `setval` on another node has made void.
 
 use cluster::SequenceId;
-use fdw::session;
 use pg::Report;
 use pgrx::prelude::*;
 
 use super::blocks;
-use crate::catalog::registry;
-use crate::node::identity;
+use crate::rpc::query::RemoteQuery;
 use crate::rpc::{node_session, peers};
+use crate::tables::replicated::compare::others;
 
 /// Has all other active nodes discard their blocks of a sequence.
 pub fn on_other_nodes(id: SequenceId) -> Result<(), Report> {
-    let me = identity::my_identity()?.node_id;
-    let known = registry()?;
-    let others = known.members().iter().filter(|member| member.is_active && member.id != me);
-    let id = id.0.to_string();
-    for member in others {
-        peers::allowing_ddl(|| {
-            let remote = session::for_node(member.id)?;
-            remote.query("SELECT shardman.forget_sequence_block($1)", &[Some(&id)]).map(drop)
-        })?;
+    for node in others()? {
+        peers::allowing_ddl(|| RemoteQuery::call("forget_sequence_block", &[&id.0]).ask(node))?;
     }
     Ok(())
 }

@@ -5,12 +5,14 @@
 
 use std::ffi::c_void;
 
-use pg::{OrRaise, Report, compat, lists};
+use pg::lists::list_of;
+use pg::{OrRaise, Report, compat};
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
 
 use super::support::our_nextval;
 use crate::catalog::registry;
+use crate::tables::calls::make_call;
 
 /// The collation that a call made here is given: inserting into the table needs no privileges on its sequence.
 /// A user's call has none, since its argument is of a type without collations.
@@ -92,19 +94,9 @@ pub fn identity_call(
             false,
             true,
         );
-        let call = call_of(ours, pg_sys::INT8OID, argument.cast());
+        let call = make_call(ours, pg_sys::INT8OID, list_of([argument]));
         (*call.cast::<pg_sys::FuncExpr>()).inputcollid = IDENTITY;
-        Ok(Some(cast.map_or(call, |cast| call_of(pg_sys::Oid::from(cast), type_oid, call))))
-    }
-}
-
-unsafe fn call_of(function: pg_sys::Oid, returns: pg_sys::Oid, argument: *mut Node) -> *mut Node {
-    // SAFETY: `argument` is a valid expression of the function's argument type.
-    unsafe {
-        let arguments = lists::list_of([argument]);
-        let none = pg_sys::InvalidOid;
-        let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-        pg_sys::makeFuncExpr(function, returns, arguments, none, none, form).cast()
+        Ok(Some(cast.map_or(call, |cast| make_call(cast.into(), type_oid, list_of([call])))))
     }
 }
 

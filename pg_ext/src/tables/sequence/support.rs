@@ -13,11 +13,14 @@
 use std::cell::Cell;
 use std::ffi::c_void;
 
-use pg::lists::{self, cells};
+use pg::functions::own_function;
+use pg::lists::cells;
+use pg::relation::is_temporary_relation;
 use pg::{OrRaise, Report, session};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, database, registry};
+use crate::tables::calls::function_info;
 
 /// The cached OIDs of our functions. They are looked up again when they are gone: the extension may be recreated.
 #[derive(Clone, Copy)]
@@ -45,9 +48,9 @@ fn our_functions() -> Option<Functions> {
         return Some(ours);
     }
     let found = Functions {
-        nextval: function(c"nextval", &[pg_sys::REGCLASSOID])?,
-        setval: function(c"setval", &[pg_sys::REGCLASSOID, pg_sys::INT8OID])?,
-        setval_is_called: function(
+        nextval: own_function(c"nextval", &[pg_sys::REGCLASSOID])?,
+        setval: own_function(c"setval", &[pg_sys::REGCLASSOID, pg_sys::INT8OID])?,
+        setval_is_called: own_function(
             c"setval",
             &[pg_sys::REGCLASSOID, pg_sys::INT8OID, pg_sys::BOOLOID],
         )?,
@@ -56,29 +59,10 @@ fn our_functions() -> Option<Functions> {
     Some(found)
 }
 
-#[allow(unsafe_code)]
-fn function(name: &std::ffi::CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oid> {
-    // SAFETY: a list of two strings in the current context; missing_ok.
-    let oid = unsafe {
-        let names =
-            [c"shardman", name].map(|part| pg_sys::makeString(pg_sys::pstrdup(part.as_ptr())));
-        let names = lists::list_of(names);
-        pg_sys::LookupFuncName(names, arguments.len() as i32, arguments.as_ptr(), true)
-    };
-    (oid != pg_sys::InvalidOid).then_some(oid)
-}
-
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_sequence_support_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
+function_info!(pg_finfo_sequence_support_wrapper);
 
 /// `shardman.sequence_support(internal)`.
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn sequence_support_wrapper(
     call: pg_sys::FunctionCallInfo,
@@ -141,10 +125,7 @@ unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
         // A local sequence may become managed after a kept plan is checked, while the call waits for its lock.
         // PostgreSQL's function would then draw values that are handed out again.
         let known = registry()?;
-        let may_become = || {
-            !known.members().is_empty()
-                && !pg_sys::isAnyTempNamespace(pg_sys::get_rel_namespace(rel))
-        };
+        let may_become = || !known.members().is_empty() && !is_temporary_relation(rel);
         Ok(known.sequence(rel).is_some() || may_become())
     }
 }
@@ -152,11 +133,12 @@ unsafe fn may_be_managed(call: *mut pg_sys::FuncExpr) -> Result<bool, Report> {
 /// Takes the support function out of pg_proc: the extension is being dropped.
 pub fn restore_functions() -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run(
-        "UPDATE pg_catalog.pg_proc SET prosupport = 0
-         WHERE oid OPERATOR(pg_catalog.=) ANY (ARRAY[1574, 1576, 1765]::pg_catalog.oid[])
-               OR proname OPERATOR(pg_catalog.~) '^pg_(try_)?advisory_' AND oid OPERATOR(pg_catalog.<) 10000::pg_catalog.oid",
-    )?)
+    pg::query::update(
+        "UPDATE pg_proc SET prosupport = 0
+         WHERE oid = ANY (ARRAY[1574, 1576, 1765]::oid[])
+               OR proname ~ '^pg_(try_)?advisory_' AND oid < 10000::oid",
+        &[],
+    )
 }
 
 /// `shardman.restore_sequence_functions()`.

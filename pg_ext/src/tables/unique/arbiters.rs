@@ -25,6 +25,7 @@ use super::conflict::Action;
 use super::key::{Key, function, keys_of};
 use super::lookup::is_for_client;
 use super::proposed::{bases_of, conditions, is_not_null};
+use crate::tables::calls::{entry_at, make_call};
 
 /// Rewrites the INSERTs of a statement whose arbiters are keys without the distribution columns.
 ///
@@ -43,7 +44,8 @@ pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
             let action = (***it).onConflict.as_ref().map(|clause| clause.action);
             action == Some(pg_sys::OnConflictAction::ONCONFLICT_UPDATE)
         });
-        let target = |it: &*mut Query| (*entry_at(*it, (**it).resultRelation)).relid;
+        let target =
+            |it: &*mut Query| (*entry_at((**it).rtable, (**it).resultRelation as u32)).relid;
         let changed: Vec<_> = changing.map(target).collect();
         let upserted: Vec<_> = upserting.map(target).collect();
         parts.into_iter().try_for_each(|part| arbitrate_insert(part, &changed, &upserted))
@@ -63,7 +65,7 @@ unsafe fn arbitrate_insert(
         if (*query).onConflict.is_null() {
             return Ok(());
         }
-        let target = entry_at(query, (*query).resultRelation);
+        let target = entry_at((*query).rtable, (*query).resultRelation as u32);
         let is_parent = (*target).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
             && !pg_sys::get_rel_relispartition((*target).relid);
         let keys = if is_parent { arbiters(query, keys_of((*target).relid)?) } else { Vec::new() };
@@ -78,9 +80,7 @@ unsafe fn arbitrate_insert(
         let row = || row_at(&table, place);
         let arguments = pg_sys::lcons(row().cast(), list_of(numbers.map(constant)));
         let (function, row_type) = (function("arbitrate")?, (*table.rd_rel).reltype);
-        let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-        let call =
-            pg_sys::makeFuncExpr(function, row_type, arguments, InvalidOid, InvalidOid, form);
+        let call = make_call(function, row_type, arguments);
         let conditions = conditions(query, target, &table, |column| field_of(row(), column));
         let mut when = PgBox::<pg_sys::CaseWhen>::alloc_node(NodeTag::T_CaseWhen);
         when.expr = pg_sys::make_ands_explicit(list_of(conditions));
@@ -157,7 +157,7 @@ unsafe fn check(
             [] => true,
             [one] if (*one).type_ == NodeTag::T_RangeTblRef => {
                 [pg_sys::RTEKind::RTE_SUBQUERY, pg_sys::RTEKind::RTE_VALUES]
-                    .contains(&(*entry_at(query, (*one).rtindex)).rtekind)
+                    .contains(&(*entry_at((*query).rtable, (*one).rtindex as u32)).rtekind)
             }
             _ => false,
         };
@@ -302,10 +302,4 @@ unsafe fn insert_from(query: *mut Query, table: &PgRelation, place: i32) {
         (*query).targetList = list_of(stored.filter(is_given).map(field));
         (*(*query).jointree).quals = is_not_null(row());
     }
-}
-
-/// SAFETY: a place in the query's range table, which begins with 1.
-unsafe fn entry_at(query: *mut Query, place: i32) -> *mut RangeTblEntry {
-    // SAFETY: `place` lies within the range table of the valid `query`.
-    unsafe { pg_sys::list_nth((*query).rtable, place - 1).cast() }
 }

@@ -180,10 +180,7 @@ pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>,
 /// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
 #[allow(unsafe_code)]
 pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
-    use XactEvent::{
-        XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
-        XACT_EVENT_PREPARE,
-    };
+    use XactEvent::*;
     let is_something_left =
         || !PENDING.with_borrow(Vec::is_empty) || !DEFERRED.with_borrow(Vec::is_empty);
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && is_something_left() {

@@ -22,6 +22,7 @@ use super::key::{Key, keys_of};
 use super::lookup::for_plans_only;
 use super::{claims, queries};
 use crate::catalog::ActingAs;
+use crate::tables::calls::function_info;
 use crate::timeouts::{UNIQUE_CONFLICT_POLL_INTERVAL, UNIQUE_CONFLICT_TIMEOUT};
 
 /// What a statement does in a conflict.
@@ -38,18 +39,11 @@ pub enum Action {
     NothingInside,
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_arbitrate_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
+function_info!(pg_finfo_arbitrate_wrapper);
 
 /// The row that is to be inserted; NULL for none. Plans call it with the row that is proposed, its table, an
 /// [`Action`] and the arbiters' indexes. It is declared with one argument that users cannot give.
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn arbitrate_wrapper(call: FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it; no destructor is live here.
@@ -141,8 +135,10 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
 fn find_entry(key: &Key, like: &Entry) -> Result<Option<Entry>, Report> {
     let own = &key.columns[..key.width];
     let query = format!("SELECT * FROM {} WHERE {}", key.kept_in, flush::condition(key, like, 0));
-    let first = || queries::entries(key).into_iter().next();
-    queries::run_with(ActingAs::owner_of_the_catalogs(), query, own.iter().zip(like), first)
+    let acting = ActingAs::owner_of_the_catalogs();
+    let found =
+        queries::run_with(acting, query, own.iter().zip(like), |it| queries::entries(key, it))?;
+    Ok(found.into_iter().next())
 }
 
 /// Whether the row of an entry is there.
@@ -153,7 +149,7 @@ fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
         true => ActingAs::client(session::user_id()),
         false => ActingAs::keeping_keys(owner_of(key.rel)),
     };
-    Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+    Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), |it| it.count)? > 0)
 }
 
 /// Whether the row of a computed key's entry is there though policies hide it from [`has_row`]. The
@@ -167,7 +163,7 @@ fn has_hidden_row(key: &Key, entry: &Entry) -> Result<bool, Report> {
     with_settings(&[("search_path", "pg_catalog, pg_temp")], || {
         let query = query_for_row(key, entry, "")?;
         let acting = ActingAs::keeping_keys(owner_of(key.rel));
-        Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), queries::count)? > 0)
+        Ok(queries::run_with(acting, query, key.columns.iter().zip(entry), |it| it.count)? > 0)
     })
 }
 

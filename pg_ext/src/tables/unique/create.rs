@@ -133,9 +133,8 @@ pub fn has_schema() -> bool {
 
 /// Whether a sharded table has unique indexes without the distribution columns.
 pub fn has_keys(rel: Oid) -> Result<bool, Report> {
-    const ANY: &str =
-        "SELECT true FROM shardman.spanning_index WHERE rel OPERATOR(pg_catalog.=) $1 LIMIT 1";
-    Ok(has_schema() && queries::look_up::<bool>(ANY, &[rel.into()])?.is_some())
+    const ANY: &str = "SELECT true FROM shardman.spanning_index WHERE rel = $1 LIMIT 1";
+    Ok(has_schema() && queries::look_up_pinned::<bool>(ANY, &[rel.into()])?.is_some())
 }
 
 /// Whether a key without the distribution columns has an expression or condition, and uses a column of one of these
@@ -143,14 +142,14 @@ pub fn has_keys(rel: Oid) -> Result<bool, Report> {
 pub fn computes_key_from(rel: Oid, types: &[Oid]) -> Result<bool, Report> {
     const ANY: &str = "
         SELECT true FROM shardman.spanning_index AS s
-             JOIN pg_catalog.pg_index AS i ON i.indexrelid OPERATOR(pg_catalog.=) s.index
-             JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) s.index AND d.refobjid OPERATOR(pg_catalog.=) s.rel
-                  AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
-             JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) s.rel AND a.attnum OPERATOR(pg_catalog.=) d.refobjsubid
-        WHERE s.rel OPERATOR(pg_catalog.=) $1 AND a.atttypid OPERATOR(pg_catalog.=) ANY ($2)
+             JOIN pg_index AS i ON i.indexrelid = s.index
+             JOIN pg_depend AS d ON d.objid = s.index AND d.refobjid = s.rel
+                  AND d.classid = 'pg_class'::regclass
+             JOIN pg_attribute AS a ON a.attrelid = s.rel AND a.attnum = d.refobjsubid
+        WHERE s.rel = $1 AND a.atttypid = ANY ($2)
           AND coalesce(i.indexprs, i.indpred) IS NOT NULL LIMIT 1";
     Ok(has_schema()
-        && queries::look_up::<bool>(ANY, &[rel.into(), types.to_vec().into()])?.is_some())
+        && queries::look_up_pinned::<bool>(ANY, &[rel.into(), types.to_vec().into()])?.is_some())
 }
 
 /// Sets up enforcement for a table's new keys. The transaction has created them, and blocks writers of the table.
@@ -360,12 +359,12 @@ pub fn drop_orphans() -> Result<(), Report> {
         return Ok(());
     }
     key_triggers(None)?.iter().try_for_each(KeyTrigger::remove)?;
-    let statements = queries::look_up::<Vec<String>>(
-        "SELECT pg_catalog.array_agg(pg_catalog.format('DROP TABLE shardman_unique.%I', c.relname))
-         FROM pg_catalog.pg_class AS c
-         WHERE c.relnamespace OPERATOR(pg_catalog.=) 'shardman_unique'::pg_catalog.regnamespace
-           AND c.relkind OPERATOR(pg_catalog.=) 'p'
-           AND NOT EXISTS (SELECT FROM shardman.unique_keys AS k WHERE k.kept_in OPERATOR(pg_catalog.=) c.relname)",
+    let statements = queries::look_up_pinned::<Vec<String>>(
+        "SELECT array_agg(format('DROP TABLE shardman_unique.%I', c.relname))
+         FROM pg_class AS c
+         WHERE c.relnamespace = 'shardman_unique'::regnamespace
+           AND c.relkind = 'p'
+           AND NOT EXISTS (SELECT FROM shardman.unique_keys AS k WHERE k.kept_in = c.relname)",
         &[],
     )?;
     statements.iter().flatten().try_for_each(|sql| run(sql))

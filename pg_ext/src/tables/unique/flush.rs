@@ -6,9 +6,10 @@ use std::ffi::{CStr, CString, c_char, c_int};
 use std::rc::Rc;
 
 use pg::compat::raw;
+use pg::query::Rows;
 use pg::session::trigger_depth;
 use pg::strings::text_of;
-use pg::{Report, privileges};
+use pg::{Report, privileges, syscache};
 use pgrx::pg_sys::{self, ErrorData};
 
 use super::changes::{self, Change, Keys, settle};
@@ -103,10 +104,7 @@ pub fn set_constraints(names: Option<Vec<String>>, are_deferred: bool) -> Result
 /// Flushes a key before the end of a large statement, if it has only insertions: the order matters where values pass
 /// from row to row.
 pub fn flush_insertions(index: pg_sys::Oid) -> Result<(), Report> {
-    match changes::has_only_insertions(index) {
-        true => flush_keys(&[index]),
-        false => Ok(()),
-    }
+    if changes::has_only_insertions(index) { flush_keys(&[index]) } else { Ok(()) }
 }
 
 fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
@@ -151,10 +149,8 @@ fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
 fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
     let most = if key.width == 1 { MAX_PARAMETERS } else { MAX_CONDITIONS };
     in_batches(gone, most, |rows| {
-        let found: HashSet<_> =
-            run_and_take(key, Operation::Delete, rows, || queries::entries(key))?
-                .into_iter()
-                .collect();
+        let found = run_and_take(key, Operation::Delete, rows, |it| queries::entries(key, it))?;
+        let found: HashSet<_> = found.into_iter().collect();
         let own: HashSet<_> = rows.iter().copied().collect();
         // Entries are deleted by their keys alone, so these may be of other rows.
         insert(key, &found.iter().filter(|it| !own.contains(it)).collect::<Vec<_>>())?;
@@ -163,10 +159,10 @@ fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
 }
 
 /// Deletes an entry that was not found as it is. If it has not been written yet, a running statement has
-/// still to note its row, and the value may be another row's until then.
+/// still to record its row, and the value may be another row's until then.
 fn delete_one(key: &Key, gone: &Entry) -> Result<(), Report> {
     let was_free = run(key, Operation::InsertUnlessThere, &[gone])? == 1;
-    let found = run_and_take(key, Operation::Delete, &[gone], || queries::entries(key))?;
+    let found = run_and_take(key, Operation::Delete, &[gone], |it| queries::entries(key, it))?;
     let others: Vec<_> = found.iter().filter(|it| it[key.width..] != gone[key.width..]).collect();
     if was_free || !others.is_empty() {
         missing::record(key, gone);
@@ -192,14 +188,14 @@ fn in_batches(
 
 /// Runs an operation on entries, and returns how many it has changed.
 pub fn run(key: &Key, operation: Operation, rows: &[&Entry]) -> Result<u64, Report> {
-    run_and_take(key, operation, rows, queries::count)
+    run_and_take(key, operation, rows, |it| it.count)
 }
 
 fn run_and_take<R>(
     key: &Key,
     operation: Operation,
     rows: &[&Entry],
-    take: impl FnOnce() -> R,
+    take: impl FnOnce(&Rows<'_>) -> R,
 ) -> Result<R, Report> {
     let width = if operation == Operation::Delete { key.width } else { key.columns.len() };
     let values = rows.iter().flat_map(|row| key.columns.iter().zip(&row[..width]));
@@ -249,17 +245,13 @@ fn statement(key: &Key, operation: Operation, rows: &[&Entry]) -> String {
 impl Names {
     #[allow(unsafe_code)]
     fn of(key: &Key) -> Names {
-        // SAFETY: syscache lookups; palloc'd texts or null.
-        let (schema, table, columns) = unsafe {
-            let schema = pg_sys::get_namespace_name(pg_sys::get_rel_namespace(key.rel));
-            let columns = pg_sys::pg_get_indexdef_columns(key.index, true);
-            (text_of(schema), text_of(pg_sys::get_rel_name(key.rel)), text_of(columns))
-        };
+        // SAFETY: the lookup returns a C string or null.
+        let columns = unsafe { text_of(pg_sys::pg_get_indexdef_columns(key.index, true)) };
         let own: Vec<_> = (1..=key.width).map(|place| format!("k{place}")).collect();
         let c_string = |text: String| CString::new(text).unwrap_or_default();
         Names {
-            schema: c_string(schema),
-            table: c_string(table),
+            schema: c_string(syscache::schema_name_of(key.rel)),
+            table: c_string(syscache::relation_name(key.rel)),
             key: c_string(key.name()),
             columns: c_string(format!("({columns})=")),
             own_columns: c_string(format!("({})=", own.join(", "))),

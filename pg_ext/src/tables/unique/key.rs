@@ -251,11 +251,11 @@ pub fn equality_of(type_oid: Oid) -> Result<String, Report> {
         return Ok(known);
     }
     let operator = equality_operator(type_oid);
-    let printed = queries::look_up::<String>(
-        "SELECT pg_catalog.format('OPERATOR(%I.%s)', n.nspname, o.oprname)
-         FROM pg_catalog.pg_operator AS o
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) o.oprnamespace
-         WHERE o.oid OPERATOR(pg_catalog.=) $1",
+    let printed = queries::look_up_pinned::<String>(
+        "SELECT format('OPERATOR(%I.%s)', n.nspname, o.oprname)
+         FROM pg_operator AS o
+              JOIN pg_namespace AS n ON n.oid = o.oprnamespace
+         WHERE o.oid = $1",
         &[operator.into()],
     )?;
     let printed = printed.ok_or_else(|| damaged("Its values cannot be compared."))?;

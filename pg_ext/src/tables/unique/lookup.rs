@@ -4,13 +4,16 @@ use std::cell::Cell;
 use std::ffi::c_char;
 
 use fdw::UniqueKey;
+use pg::query::{Access, Query, Rows};
 use pg::relation::qualified_name;
 use pg::{Report, compat};
+use pgrx::datum::DatumWithOid;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
 use pgrx::prelude::*;
 
 use super::key::{equality_of, function, keys_of};
-use super::queries::{self, Sees};
+use crate::catalog::ActingAs;
+use crate::tables::calls::function_info;
 
 thread_local! {
     /// Whether the statement that is being planned may look rows up.
@@ -54,34 +57,26 @@ pub fn to_look_up(rel: Oid) -> Result<Vec<UniqueKey>, Report> {
         .collect()
 }
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_find_by_unique_key_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
+function_info!(pg_finfo_find_by_unique_key_wrapper);
 
 /// `shardman.find_by_unique_key()`: a distribution column of the row with these values; NULL if there
 /// is none. Plans call it with the table to look into, the place of the column, and the values. It is
 /// declared with one argument that users cannot give.
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn find_by_unique_key_wrapper(call: FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it; no destructor is live here.
     unsafe {
-        let (value, is_null) = pg::callback(|| Ok(find(call)?));
-        (*call).isnull = is_null;
-        value
+        let value = pg::callback(|| Ok(find(call)?));
+        (*call).isnull = value.is_none();
+        value.unwrap_or(Datum::null())
     }
 }
 
 /// SAFETY: a call by the function manager.
 #[allow(unsafe_code)]
-unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
-    // SAFETY: `call` has `nargs` arguments, of the types in its expression; SPI is connected while the result is copied
-    // to the calling memory context.
+unsafe fn find(call: FunctionCallInfo) -> Result<Option<Datum>, Report> {
+    // SAFETY: `call` has `nargs` arguments, of the types in its expression.
     unsafe {
         let arguments = (*call).args.as_slice((*call).nargs as usize);
         let [kept_in, place, values @ ..] = arguments else { return Err(for_plans_only()) };
@@ -89,51 +84,38 @@ unsafe fn find(call: FunctionCallInfo) -> Result<(Datum, bool), Report> {
             return Err(for_plans_only());
         }
         if values.iter().any(|value| value.isnull) {
-            return Ok((Datum::null(), true));
+            return Ok(None);
         }
         let (kept_in, place) =
             (Oid::from(kept_in.value.value() as u32), place.value.value() as i32);
-        let types = (2..arguments.len() as i32)
-            .map(|at| pg_sys::getBaseType(pg_sys::get_fn_expr_argtype((*call).flinfo, at)));
-        let types: Vec<_> = types.collect();
-        let mut values: Vec<_> = values.iter().map(|value| value.value).collect();
-        let nulls = vec![b' ' as c_char; values.len()];
+        let type_at = |at| pg_sys::getBaseType(pg_sys::get_fn_expr_argtype((*call).flinfo, at));
+        let values: Vec<_> =
+            (2..).zip(values).map(|(at, it)| DatumWithOid::new(it.value, type_at(at))).collect();
         let statement = statement(kept_in, place, values.len())?;
         let _ahead = fdw::LookingAhead::begin();
-        queries::run(statement, types, &mut values, &nulls, Sees::Same, || only_value())?
+        // Nobody else has privileges on the key's table. Operators of types are made by superusers.
+        let _acting = ActingAs::owner_of_the_catalogs();
+        Query::Unpinned(&statement).run(Access::Active, &values, only_value)
     }
 }
 
-/// The value of the rows that SPI has, in the caller's memory; and whether it is null, or there is none.
-///
-/// SAFETY: SPI is connected.
+/// The value that all rows have, in the memory of the query's caller; `None` if it is NULL or there is no row.
 #[allow(unsafe_code)]
-unsafe fn only_value() -> Result<(Datum, bool), Report> {
-    // SAFETY: SPI's table has `numvals` rows of one column.
+fn only_value(rows: &Rows<'_>) -> Result<Option<Datum>, Report> {
+    let Some(kind) = rows.column_type(1) else { return Ok(None) };
+    let mut values = rows.datums().map(|row| row(1));
+    let (first, mut length, mut by_value) = (values.next().flatten(), 0, false);
+    // SAFETY: the values are of type `kind`, and SPI is connected while there are `rows`.
     unsafe {
-        let Some(table) = pg_sys::SPI_tuptable.as_ref().filter(|table| table.numvals > 0) else {
-            return Ok((Datum::null(), true));
-        };
-        let (mut length, mut by_value) = (0, false);
-        let kind = pg_sys::SPI_gettypeid(table.tupdesc, 1);
         pg_sys::get_typlenbyval(kind, &mut length, &mut by_value);
-        let value_at = |row| {
-            let mut is_null = false;
-            let value = pg_sys::SPI_getbinval(*table.vals.add(row), table.tupdesc, 1, &mut is_null);
-            (!is_null).then_some(value)
-        };
-        let first = value_at(0);
         let is_same = |other| match (first, other) {
             (Some(first), Some(other)) => compat::are_identical([first, other], by_value, length),
             (first, other) => first == other,
         };
-        if !(1..table.numvals as usize).map(value_at).all(is_same) {
+        if !values.all(is_same) {
             return Err(seen_twice());
         }
-        Ok(match first {
-            None => (Datum::null(), true),
-            Some(value) => (pg_sys::SPI_datumTransfer(value, by_value, length.into()), false),
-        })
+        Ok(first.map(|value| pg_sys::SPI_datumTransfer(value, by_value, length.into())))
     }
 }
 

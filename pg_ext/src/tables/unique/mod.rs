@@ -37,5 +37,4 @@ pub use flush::{
 };
 pub use key::equality_of;
 pub use lookup::{begin_planning, end_planning, to_look_up};
-pub use queries::{Sees, run_prepared_as};
 pub use statements::{KeyMaintenance, before, can_enforce_new_keys};

@@ -126,15 +126,11 @@ impl KeyMaintenance {
         // Another table may have taken its place.
         let Some(rel) = sharded(rel)? else { return Ok(()) };
         // Other transactions may have changed keys while the statement waited for its turn.
-        for now in if matches!(self, KeyMaintenance::Table(..)) {
-            key_triggers(Some(rel))?
-        } else {
-            Vec::new()
-        } {
-            kept.iter()
-                .find(|it| it.triggers() == now.triggers())
-                .unwrap_or(&now)
-                .follow_index()?;
+        if matches!(self, KeyMaintenance::Table(..)) {
+            for now in key_triggers(Some(rel))? {
+                let before = kept.iter().find(|it| it.triggers() == now.triggers());
+                before.unwrap_or(&now).follow_index()?;
+            }
         }
         enforce_new_keys(rel)
     }

@@ -3,28 +3,22 @@
 use pg::Report;
 use pg::session::trigger_depth;
 use pg::strings::text_of;
-use pgrx::pg_sys::{Datum, HeapTuple, TriggerData};
+use pgrx::pg_sys::{Datum, HeapTuple};
 use pgrx::prelude::*;
 
 use super::changes::{Change, record};
 use super::entry::{check_portable, entry_of};
 use super::key::key_of;
 use super::{claims, create, flush};
+use crate::tables::calls::{function_info, trigger_data};
 
 /// The number of pending changes at which a key is flushed early, if all are insertions.
 const MAX_PENDING_CHANGES: usize = 10_000;
 
-#[allow(unsafe_code)]
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_keep_unique_wrapper() -> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
-}
+function_info!(pg_finfo_keep_unique_wrapper);
 
 /// AFTER each row that changes, and AFTER TRUNCATE.
 #[allow(unsafe_code)]
-#[allow(missing_docs)]
 #[unsafe(no_mangle)]
 pub unsafe extern "C-unwind" fn keep_unique_wrapper(call: pg_sys::FunctionCallInfo) -> Datum {
     // SAFETY: PostgreSQL calls it; no destructor is live here.
@@ -37,14 +31,7 @@ pub unsafe extern "C-unwind" fn keep_unique_wrapper(call: pg_sys::FunctionCallIn
 unsafe fn record_change(call: pg_sys::FunctionCallInfo) -> Result<(), Report> {
     // SAFETY: `call` comes from the function manager; the context of a trigger's call is its TriggerData.
     unsafe {
-        let context = (*call).context;
-        if context.is_null() || (*context).type_ != pg_sys::NodeTag::T_TriggerData {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
-                "this function is for the triggers of unique keys only",
-            ));
-        }
-        let data = &*context.cast::<TriggerData>();
+        let data = &*trigger_data(call, "unique keys")?;
         let event = data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK;
         if event == pg_sys::TRIGGER_EVENT_TRUNCATE {
             flush::flush_table((*data.tg_relation).rd_id)?;

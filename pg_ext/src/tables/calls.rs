@@ -1,0 +1,58 @@
+//! Helpers for functions that PostgreSQL calls directly, and for its query trees.
+
+use pg::Report;
+use pgrx::pg_sys::{FunctionCallInfo, InvalidOid, List, Node, Oid, TriggerData};
+use pgrx::prelude::*;
+
+/// Exports the record that declares a function's calling convention, like `PG_FUNCTION_INFO_V1`.
+macro_rules! function_info {
+    ($name:ident) => {
+        #[allow(unsafe_code, missing_docs)]
+        #[unsafe(no_mangle)]
+        pub extern "C-unwind" fn $name() -> &'static pgrx::pg_sys::Pg_finfo_record {
+            &pgrx::pg_sys::Pg_finfo_record { api_version: 1 }
+        }
+    };
+}
+pub(super) use function_info;
+
+/// The data of a trigger's call. Any other call is an error, which says that the function is for `purpose`.
+///
+/// SAFETY: `call` comes from the function manager.
+#[allow(unsafe_code)]
+pub unsafe fn trigger_data(
+    call: FunctionCallInfo,
+    purpose: &str,
+) -> Result<*mut TriggerData, Report> {
+    // SAFETY: the context of a call is null or a node.
+    unsafe {
+        if pgrx::is_a((*call).context, pg_sys::NodeTag::T_TriggerData) {
+            return Ok((*call).context.cast());
+        }
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+        format!("this function is for the triggers of {purpose} only"),
+    ))
+}
+
+/// An expression that calls a function without a collation.
+///
+/// SAFETY: `arguments` is a list of expressions that match the function, which returns `result`.
+#[allow(unsafe_code)]
+pub unsafe fn make_call(function: Oid, result: Oid, arguments: *mut List) -> *mut Node {
+    let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
+    // SAFETY: the call only allocates a node in the current memory context.
+    unsafe {
+        pg_sys::makeFuncExpr(function, result, arguments, InvalidOid, InvalidOid, form).cast()
+    }
+}
+
+/// The entry of a range table with this index, which begins with 1.
+///
+/// SAFETY: `range_table` is valid, and has that many entries.
+#[allow(unsafe_code)]
+pub unsafe fn entry_at(range_table: *mut List, index: u32) -> *mut pg_sys::RangeTblEntry {
+    // SAFETY: the index lies within the list.
+    unsafe { pg_sys::list_nth(range_table, index as i32 - 1).cast() }
+}
