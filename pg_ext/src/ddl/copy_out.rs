@@ -3,8 +3,9 @@
 //! PostgreSQL refuses it for partitioned tables and suggests a query. Users need not know that a sharded table is
 //! partitioned, so the statement is rewritten.
 
-use pg::lists::list_of;
+use pg::lists::{ints, list_of};
 use pg::relation::relation_of;
+use pg::strings::{name_of, string_node};
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
@@ -64,15 +65,9 @@ unsafe fn columns_of(rel: pg_sys::Oid, named: *mut pg_sys::List) -> Vec<*mut pg_
         let relation = pg_sys::table_open(rel, pg_sys::AccessShareLock as i32);
         let descriptor = (*relation).rd_att;
         let numbers = pg_sys::CopyGetAttnums(descriptor, relation, named);
-        let count = numbers.as_ref().map_or(0, |list| list.length);
         let attributes = compat::attributes(descriptor);
-        let names = (0..count)
-            .map(|at| {
-                let attribute = &attributes[pg_sys::list_nth_int(numbers, at) as usize - 1];
-                let name = pg_sys::pstrdup(attribute.attname.data.as_ptr());
-                pg_sys::makeString(name).cast::<pg_sys::Node>()
-            })
-            .collect();
+        let name = |number: i32| string_node(&name_of(&attributes[number as usize - 1].attname));
+        let names = ints(numbers).into_iter().map(name).collect();
         pg_sys::table_close(relation, pg_sys::NoLock as i32);
         names
     }

@@ -15,13 +15,6 @@ use crate::node::identity;
 use crate::schema_change::send;
 use crate::tables::unique;
 
-/// A SET CONSTRAINTS that must also reach the leaves on all nodes.
-pub struct Deferral {
-    /// The names of the constraints; `None` for ALL.
-    names: Option<Vec<String>>,
-    is_deferred: bool,
-}
-
 /// Decides how to run a SET CONSTRAINTS.
 ///
 /// # Safety
@@ -32,33 +25,24 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         return Ok(Step::Pass);
     }
     // SAFETY: `pstmt` holds the statement that is about to run, with a list of RangeVar.
-    let deferral = unsafe {
+    let (names, is_deferred): (Option<Vec<_>>, _) = unsafe {
         let statement: *mut pg_sys::ConstraintsSetStmt = (*pstmt).utilityStmt.cast();
         let names = cells::<pg_sys::RangeVar>((*statement).constraints)
             .map(|range| strings::text_of((*range).relname));
-        Deferral {
-            names: (!(*statement).constraints.is_null()).then(|| names.collect()),
-            is_deferred: (*statement).deferred,
-        }
+        ((!(*statement).constraints.is_null()).then(|| names.collect()), (*statement).deferred)
     };
-    Ok(Step::run_then(Finish::everywhere(move || deferral.finish())))
+    Ok(Step::run_then(Finish::everywhere(move || set_on_leaves(names.clone(), is_deferred))))
 }
 
-impl Deferral {
-    /// Sets the constraints of the leaves, after PostgreSQL has set those of the parents.
-    pub fn finish(&self) -> Result<(), Report> {
-        unique::set_constraints(self.names.clone(), self.is_deferred)?;
-        if !has_deferrable()? {
-            return Ok(());
-        }
-        let _own_work = OwnWork::begin();
-        self.names.as_ref().map_or(Ok(()), |names| set_named(names, self.is_deferred))?;
-        let command = NodeCommand::SetConstraints {
-            names: self.names.clone(),
-            is_deferred: self.is_deferred,
-        };
-        send::send_to_all(&command)
+/// Sets the constraints of the leaves on all nodes, after PostgreSQL has set those of the parents. `None` means ALL.
+fn set_on_leaves(names: Option<Vec<String>>, is_deferred: bool) -> Result<(), Report> {
+    unique::set_constraints(names.clone(), is_deferred)?;
+    if !has_deferrable()? {
+        return Ok(());
     }
+    let _own_work = OwnWork::begin();
+    names.as_ref().map_or(Ok(()), |names| set_named(names, is_deferred))?;
+    send::send_to_all(&NodeCommand::SetConstraints { names, is_deferred })
 }
 
 /// Applies a SET CONSTRAINTS that another node has forwarded.

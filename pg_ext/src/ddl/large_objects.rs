@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 
-use fdw::session::{Call, Everywhere};
+use fdw::session::Everywhere;
 use pg::compat::raw;
 use pg::relation::printed_name;
 use pg::txn_local::{InTransaction, TxnLocal};
@@ -16,6 +16,7 @@ use pgrx::prelude::*;
 use crate::catalog::{ActingAs, database, registry, tables_storing};
 use crate::node::session_kind::is_node_session;
 use crate::rpc::peers;
+use crate::rpc::query::RemoteQuery;
 use crate::settings;
 
 /// The OID of `pg_largeobject_metadata`, which the bindings lack.
@@ -79,7 +80,7 @@ fn refuse_second_node(table: pg_sys::Oid) -> Result<(), Report> {
     locks::lock_relation(METADATA, pg_sys::RowExclusiveLock);
     let others = Everywhere::open(&peers::others()?)?;
     for probe in PROBES {
-        if let Some(node) = others.call(Call::new(probe), false)?.answers()?.first() {
+        if let Some(node) = RemoteQuery::from(probe).send_to(&others, false)?.answers()?.first() {
             let table = printed_name(table);
             return Err(Report::not_supported(format!("cannot create a large object here while node {node} has large objects"),
             )

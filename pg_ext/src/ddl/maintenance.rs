@@ -22,23 +22,14 @@ use super::common::step::{Finish, Step};
 use super::common::target::is_here;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{Registry, ReplicatedTable, ShardedTable, registry};
+use crate::ddl::common::parse_tree::{range_var, strings_of};
 use crate::node::identity::my_identity;
 use crate::node::session_kind::is_node_session;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::{self, MAINTAIN};
 use crate::rpc::peers;
+use crate::rpc::query::RemoteQuery;
 use crate::schema_change;
-
-/// What is left to do when the statement has run here.
-pub struct MaintainedHere {
-    elsewhere: Vec<(NodeId, String)>,
-    /// Other nodes take part in the user's transaction.
-    is_in_transaction: bool,
-    /// A statement to run on this node after all others have finished.
-    finally: Option<String>,
-    /// The objects that the statement names besides managed tables.
-    subject: Subject,
-}
 
 /// Whether a statement is a CONCURRENTLY form, which no transaction of several nodes can have.
 ///
@@ -69,12 +60,8 @@ pub unsafe fn is_concurrent(statement: *mut pg_sys::Node) -> bool {
 /// Runs a broadcast CONCURRENTLY statement about unmanaged objects: here first, then on all other nodes at once.
 pub fn on_every_node(statement: String, subject: Subject) -> Result<Step, Report> {
     schema_change::need_every_member()?;
-    let me = my_identity()?.node_id;
-    let registry = registry()?;
-    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    let elsewhere = others.map(|member| (member.id, statement.clone())).collect();
-    let maintained = MaintainedHere { elsewhere, is_in_transaction: false, finally: None, subject };
-    Ok(Step::run_then(Finish::local(move || maintained.finish())))
+    let elsewhere = on_other_nodes(my_identity()?.node_id, &*registry()?, &statement);
+    Ok(Step::run_then(Finish::local(move || Sent::to(&elsewhere, false, &subject)?.collect())))
 }
 
 /// Decides how to run a VACUUM, ANALYZE, CLUSTER or REINDEX.
@@ -144,7 +131,7 @@ unsafe fn vacuum(
                 let options = print_options((*statement).options, |_| true);
                 let sql = format!("ANALYZE {options}{}", print_managed(&named));
                 let elsewhere = on_owners(&registry, &named, &sql)?;
-                Ok(after_running(null_mut(), elsewhere, false, None))
+                Ok(Step::run_then(finish(elsewhere, None)))
             }
         }
     }
@@ -186,9 +173,9 @@ unsafe fn vacuum_alone(
         let others = cells::<pg_sys::DefElem>(options);
         (*local).options = list_of(others.filter(|option| name_of(*option) != "analyze"));
         if (*local).rels.is_null() {
-            return Ok(Step::Only(finish(elsewhere, false, finally)));
+            return Ok(Step::Only(finish(elsewhere, finally)));
         }
-        Ok(after_running(copy, elsewhere, false, finally))
+        Ok(Step::Run { statement: copy, finish: Some(finish(elsewhere, finally)) })
     }
 }
 
@@ -223,9 +210,13 @@ unsafe fn analyze_within(
         }
         // SAFETY: `options` is the statement's list of DefElem.
         let options = unsafe { print_options(options, |_| true) };
-        elsewhere.push((node, format!("ANALYZE {options}{}", leaves.join(", "))));
+        let statement = format!("ANALYZE {options}{}", leaves.join(", "));
+        let command = NodeCommand::Run { statement, settings: Vec::new(), is_partial: true };
+        elsewhere.push((node, command));
     }
-    Ok(after_running(null_mut(), elsewhere, true, None))
+    Ok(Step::run_then(Finish::local(move || {
+        elsewhere.iter().try_for_each(|(node, command)| peers::send_command(&[*node], command))
+    })))
 }
 
 /// SAFETY: a valid DefElem.
@@ -277,44 +268,21 @@ unsafe fn reindex(statement: *mut pg_sys::ReindexStmt) -> Result<Step, Report> {
 /// Runs the statement unchanged, and then `sql` on the other nodes that have rows of the table.
 fn everywhere(registry: &Registry, table: Managed<'_>, sql: &str) -> Result<Step, Report> {
     let elsewhere = on_owners(registry, &[(null_mut(), Some(table))], sql)?;
-    Ok(after_running(null_mut(), elsewhere, false, None))
+    Ok(Step::run_then(finish(elsewhere, None)))
 }
 
-fn after_running(
-    statement: *mut pg_sys::PlannedStmt,
-    elsewhere: Vec<(NodeId, String)>,
-    is_in_transaction: bool,
-    finally: Option<String>,
-) -> Step {
-    Step::Run { statement, finish: Some(finish(elsewhere, is_in_transaction, finally)) }
+/// Runs statements on other nodes, outside of the transaction. When all have ended, `finally` runs here.
+fn finish(elsewhere: Vec<(NodeId, String)>, finally: Option<String>) -> Finish {
+    Finish::local(move || {
+        Sent::to(&elsewhere, false, &Subject::default())?.collect()?;
+        finally.as_deref().map_or(Ok(()), run_here)
+    })
 }
 
-fn finish(
-    elsewhere: Vec<(NodeId, String)>,
-    is_in_transaction: bool,
-    finally: Option<String>,
-) -> Finish {
-    let subject = Subject::default();
-    let maintained = MaintainedHere { elsewhere, is_in_transaction, finally, subject };
-    Finish::local(move || maintained.finish())
-}
-
-impl MaintainedHere {
-    /// Runs the statements for the other nodes, and then the final one here.
-    pub fn finish(&self) -> Result<(), Report> {
-        if self.is_in_transaction {
-            self.elsewhere.iter().try_for_each(|(node, statement)| {
-                let statement = statement.clone();
-                peers::send_command(
-                    &[*node],
-                    &NodeCommand::Run { statement, settings: Vec::new(), is_partial: true },
-                )
-            })?;
-        } else {
-            Sent::to(&self.elsewhere, false, &self.subject)?.collect()?;
-        }
-        self.finally.as_ref().map_or(Ok(()), |sql| run_here(sql))
-    }
+/// The same statement for each of the other active nodes.
+fn on_other_nodes(me: NodeId, registry: &Registry, sql: &str) -> Vec<(NodeId, String)> {
+    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
+    others.map(|member| (member.id, sql.to_owned())).collect()
 }
 
 /// Runs a statement on this node alone.
@@ -337,10 +305,9 @@ impl Sent {
         let registry = registry()?;
         let open = |(node, statement): &(NodeId, String)| {
             let member = registry.member(*node).ok_or_else(|| peers::no_such_node(*node))?;
-            let mut connection = AutonomousConnection::open_member_session(member)?;
-            let path = quote_literal(&path);
-            connection
-                .rows(&format!("SELECT pg_catalog.set_config('search_path', {path}, false)"))?;
+            let mut connection = AutonomousConnection::to_member(member, None)?;
+            let set_path = "SELECT pg_catalog.set_config('search_path', $1, false)";
+            connection.ask(RemoteQuery::new(set_path, &[&path]))?;
             let statement = statement.clone();
             let subject = subject.clone();
             let command = Maintenance { user: user.clone(), statement, is_whole, subject };
@@ -417,17 +384,14 @@ pub fn receive(value: &str) -> Result<Step, Report> {
         if !pg_sys::ActiveSnapshotSet() {
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         }
-        let finish = Finish::local(|| {
-            end_received();
-            Ok(())
-        });
+        let finish = Finish::local(end_received);
         Ok(Step::Run { statement: planned.into_pg(), finish: Some(finish) })
     }
 }
 
 /// Restores the user and pops the snapshot after another node's maintenance statement.
 #[allow(unsafe_code)]
-pub fn end_received() {
+fn end_received() -> Result<(), Report> {
     node_session::end_maintenance();
     // SAFETY: a snapshot is popped only if one is active; VACUUM and some other statements have popped it already.
     unsafe {
@@ -435,6 +399,7 @@ pub fn end_received() {
             pg_sys::PopActiveSnapshot();
         }
     }
+    Ok(())
 }
 
 /// Puts this node's partitions in the place of sharded tables. The list may
@@ -451,18 +416,13 @@ unsafe fn only_local_leaves(
     // SAFETY: `statement` is a valid VacuumStmt; copies live in the current context.
     unsafe {
         for item in cells::<pg_sys::VacuumRelation>((*statement).rels) {
-            let Some(table) = sharded(registry, (*item).relation) else {
+            let Some(table) = relation_of((*item).relation).and_then(|rel| registry.table_of(rel))
+            else {
                 list = pg_sys::lappend(list, item.cast());
                 continue;
             };
             for leaf in leaves_of(registry, table, me)? {
-                let name = CString::new(leaf).unwrap_or_default();
-                let schema = CString::new(LEAF_SCHEMA).unwrap_or_default();
-                let range = pg_sys::makeRangeVar(
-                    pg_sys::pstrdup(schema.as_ptr()),
-                    pg_sys::pstrdup(name.as_ptr()),
-                    -1,
-                );
+                let range = range_var(LEAF_SCHEMA, &leaf);
                 let one = pg_sys::makeVacuumRelation(range, pg_sys::InvalidOid, (*item).va_cols);
                 list = pg_sys::lappend(list, one.cast());
             }
@@ -470,13 +430,6 @@ unsafe fn only_local_leaves(
         (*statement).rels = list;
     }
     Ok(())
-}
-
-/// SAFETY: null or a valid RangeVar.
-#[allow(unsafe_code)]
-unsafe fn sharded(registry: &Registry, range: *mut pg_sys::RangeVar) -> Option<&ShardedTable> {
-    // SAFETY: `range` is null or a valid RangeVar.
-    unsafe { relation_of(range) }.and_then(|rel| registry.table_of(rel))
 }
 
 /// SAFETY: null or a valid RangeVar.
@@ -550,11 +503,8 @@ unsafe fn print_managed(named: &[Named<'_>]) -> String {
 #[allow(unsafe_code)]
 unsafe fn print_columns(columns: *mut pg_sys::List) -> String {
     // SAFETY: `columns` is NIL or a list of Strings.
-    let names: Vec<_> = unsafe {
-        cells::<pg_sys::String>(columns)
-            .map(|name| quote_identifier(&text_of((*name).sval)))
-            .collect()
-    };
+    let names: Vec<_> =
+        unsafe { strings_of(columns) }.iter().map(|it| quote_identifier(it)).collect();
     if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) }
 }
 
@@ -582,7 +532,7 @@ unsafe fn print_options(
     if printed.is_empty() { String::new() } else { format!("({}) ", printed.join(", ")) }
 }
 
-/// ANALYZE of all managed tables of the user who asks, on every node.
+/// ANALYZE of all managed tables of the current user, on every node.
 #[pg_extern(sql = false)]
 fn global_analyze() {
     analyze_everywhere().or_raise()
@@ -591,17 +541,15 @@ fn global_analyze() {
 fn analyze_everywhere() -> Result<(), Report> {
     let me = my_identity()?.node_id;
     let registry = registry()?;
-    let is_own = compat::owns_relation;
     let sharded = registry.tables().iter().map(|table| table.rel);
     let replicated = registry.replicated_tables().into_iter().map(|table| table.rel);
-    let tables: Vec<_> = sharded.chain(replicated).filter(|rel| is_own(*rel)).collect();
-    if tables.is_empty() {
+    let tables = sharded.chain(replicated).filter(|rel| compat::owns_relation(*rel));
+    let names: Vec<_> = tables.map(qualified_name).collect();
+    if names.is_empty() {
         return Ok(());
     }
-    let names: Vec<_> = tables.into_iter().map(qualified_name).collect();
     let statement = format!("ANALYZE {}", names.join(", "));
-    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    let others: Vec<_> = others.map(|member| (member.id, statement.clone())).collect();
+    let others = on_other_nodes(me, &registry, &statement);
     let sent = Sent::to(&others, true, &Subject::default())?;
     run_here(&statement)?;
     sent.collect()

@@ -3,12 +3,13 @@
 use pg::lists::cells;
 use pg::relation::printed_name;
 use pg::strings::text_of;
-use pg::{Report, locks, query, session};
+use pg::{Report, locks, session};
 use pgrx::prelude::*;
 
 use super::common::step::Step;
-use crate::catalog::{ActingAs, registry};
+use crate::catalog::registry;
 use crate::node::identity::my_identity_if_any;
+use crate::partitions::lookup::catalog_list;
 
 const NAME: &str = "shardman";
 
@@ -66,18 +67,13 @@ pub fn before_alter() -> Result<Step, Report> {
 /// them in a transaction, in any order, so nothing is held while one is waited for.
 fn lock_catalogs() -> Result<(), Report> {
     const MODE: u32 = pg_sys::AccessExclusiveLock;
-    let mut relations = {
-        let _acting = ActingAs::owner_of_the_catalogs();
-        let found = query::get_one::<Vec<pg_sys::Oid>>(
-            "SELECT array_agg(d.objid)
+    let mut relations = catalog_list::<pg_sys::Oid>(
+        "SELECT array_agg(d.objid)
              FROM pg_depend AS d JOIN pg_extension AS e ON e.oid = d.refobjid
-             WHERE d.refclassid = 'pg_extension'::regclass
-               AND d.classid = 'pg_class'::regclass
+             WHERE d.refclassid = 'pg_extension'::regclass AND d.classid = 'pg_class'::regclass
                AND d.deptype = 'e' AND e.extname = 'shardman'",
-            &[],
-        )?;
-        found.unwrap_or_default()
-    };
+        &[],
+    )?;
     while let Some((first, others)) = relations.split_first() {
         locks::lock_relation(*first, MODE);
         let is_taken = |rel: &pg_sys::Oid| !locks::try_lock_relation(*rel, MODE);

@@ -3,6 +3,7 @@
 
 use cluster::LogIndex;
 use cluster::jobs::JobKind;
+use cluster::sharding::StorageParameter;
 use pg::lists::cells;
 use pg::relation::{qualified_name, relation_of};
 use pg::session::current_user;
@@ -16,6 +17,7 @@ use super::common::target::check_top_level;
 use crate::catalog::ActingAs;
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
+use crate::ddl::common::options::read_parameter;
 use crate::jobs::submit_and_wait;
 use crate::node::identity::my_identity_if_any;
 use crate::node::log_client::ask_log;
@@ -57,20 +59,11 @@ pub unsafe fn before_create(
         check_top_level(context, c"CREATE TABLESPACE")?;
         let owner = match (*statement).owner.is_null() {
             true => current_user(),
-            false => {
-                let owner = pg_sys::get_rolespec_oid((*statement).owner, false);
-                syscache::role_name(owner)
-            }
+            false => syscache::role_name(pg_sys::get_rolespec_oid((*statement).owner, false)),
         };
         let options = options.into_iter().filter(|option| text_of((**option).defname) != GLOBAL);
-        let options = options.map(|option| {
-            print_parameter(&cluster::sharding::StorageParameter {
-                namespace: None,
-                name: text_of((*option).defname),
-                value: (!(*option).arg.is_null()).then(|| text_of(pg_sys::defGetString(option))),
-            })
-        });
-        let options = options.collect();
+        let options = options.map(|it| StorageParameter { namespace: None, ..read_parameter(it) });
+        let options = options.map(|option| print_parameter(&option)).collect();
         submit_and_wait(JobKind::CreateTablespace { name, owner, location, options })?;
     }
     Ok(Step::DoneAs(pg_sys::CommandTag::CMDTAG_CREATE_TABLESPACE))

@@ -25,28 +25,28 @@ impl Flip {
     /// Makes the unique indexes plain and hides the foreign keys. The caller has locked others out of the parent.
     pub fn over(parent: pg_sys::Oid) -> Result<Self, Report> {
         let unique = query_oids(
-            "SELECT array_agg(indexrelid) FROM pg_index
-             WHERE indrelid = $1 AND indisunique",
+            "SELECT array_agg(indexrelid) FROM pg_index WHERE indrelid = $1 AND indisunique",
             parent,
         )?;
         let primary = query_oids(
-            "SELECT array_agg(indexrelid) FROM pg_index
-             WHERE indrelid = $1 AND indisprimary",
+            "SELECT array_agg(indexrelid) FROM pg_index WHERE indrelid = $1 AND indisprimary",
             parent,
         )?;
         if !unique.is_empty() {
             queries::write_pinned(
-                "UPDATE pg_index SET indisunique = false, indisprimary = false
-                 WHERE indexrelid = ANY ($1)",
+                "UPDATE pg_index SET indisunique = false, indisprimary = false WHERE indexrelid = ANY ($1)",
                 &[unique.clone().into()],
             )?;
         }
         Ok(Flip { unique, primary, ..Flip::over_foreign_keys(parent)? })
     }
 
-    /// Hides only the foreign keys, to attach a table that has the indexes.
+    /// Hides only the foreign keys from and to the parent, to attach a table that has the indexes.
     pub fn over_foreign_keys(parent: pg_sys::Oid) -> Result<Self, Report> {
-        let foreign_keys = foreign_keys_of(parent)?;
+        let foreign_keys = query_oids(
+            "SELECT array_agg(oid) FROM pg_constraint WHERE contype = 'f' AND (conrelid = $1 OR confrelid = $1)",
+            parent,
+        )?;
         set_kind(parent, &foreign_keys, "t")?;
         Ok(Flip { parent, foreign_keys, unique: Vec::new(), primary: Vec::new() })
     }
@@ -68,16 +68,6 @@ impl Flip {
 
 fn query_oids(query: &'static str, parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
     Ok(queries::look_up_pinned(query, &[parent.into()])?.unwrap_or_default())
-}
-
-/// The foreign keys from and to the parent.
-fn foreign_keys_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    query_oids(
-        "SELECT array_agg(oid) FROM pg_constraint
-         WHERE contype = 'f'
-           AND (conrelid = $1 OR confrelid = $1)",
-        parent,
-    )
 }
 
 fn set_kind(parent: pg_sys::Oid, constraints: &[pg_sys::Oid], kind: &str) -> Result<(), Report> {

@@ -52,8 +52,7 @@ impl Hidden {
     pub fn release_defaults(&self) -> Result<(), Report> {
         queries::write_pinned(
             "DELETE FROM pg_depend AS d USING pg_attrdef AS a
-             WHERE a.adrelid = ANY ($1) AND d.objid = a.oid
-               AND d.classid = 'pg_attrdef'::regclass
+             WHERE a.adrelid = ANY ($1) AND d.objid = a.oid AND d.classid = 'pg_attrdef'::regclass
                AND d.refobjid <> a.adrelid",
             &[self.leaves.clone().into()],
         )

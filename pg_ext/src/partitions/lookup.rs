@@ -7,6 +7,7 @@ use cluster::{NodeId, PartitionNumber, TableId};
 use pg::relation::{printed_name, qualified_name};
 use pg::rows::Required;
 use pg::{Report, locks, query, syscache};
+use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use crate::catalog::relation::no_such_table;
@@ -144,13 +145,19 @@ fn find_child(
     })
 }
 
+/// The result of a pinned `array_agg()` query, which runs as the catalogues' owner and assigns a transaction id.
+pub fn catalog_list<T>(text: &'static str, arguments: &[DatumWithOid<'_>]) -> Result<Vec<T>, Report>
+where
+    Vec<T>: FromDatum + IntoDatum,
+{
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(query::get_one(text, arguments)?.unwrap_or_default())
+}
+
 /// The owner of a relation.
 pub fn owner_of(rel: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let owner = query::get_one::<pg_sys::Oid>(
-        "SELECT relowner FROM pg_class WHERE oid = $1",
-        &[rel.into()],
-    )?;
+    let owner = query::get_one("SELECT relowner FROM pg_class WHERE oid = $1", &[rel.into()])?;
     owner.required("the owner of a relation")
 }
 

@@ -21,31 +21,27 @@ impl RowTriggers {
         let _acting = ActingAs::owner_of_the_catalogs();
         let triggers = query::get_one::<Vec<pg_sys::Oid>>(
             "SELECT array_agg(oid) FROM pg_trigger
-             WHERE tgrelid = $1 AND NOT tgisinternal
-               AND (tgtype & 1::int2) = 1::int2",
+             WHERE tgrelid = $1 AND NOT tgisinternal AND (tgtype & 1::int2) = 1::int2",
             &[parent.into()],
         )?;
         let hidden = RowTriggers { parent, triggers: triggers.unwrap_or_default() };
-        hidden.set("tgtype OPERATOR(pg_catalog.-) 1::pg_catalog.int2")?;
+        hidden.add_to_type(-1)?;
         Ok(hidden)
     }
 
     /// Restores the row triggers.
     pub fn back(self) -> Result<(), Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
-        self.set("tgtype OPERATOR(pg_catalog.+) 1::pg_catalog.int2")
+        self.add_to_type(1)
     }
 
-    fn set(&self, value: &str) -> Result<(), Report> {
+    fn add_to_type(&self, step: i16) -> Result<(), Report> {
         if self.triggers.is_empty() {
             return Ok(());
         }
-        Spi::run_with_args(
-            &format!(
-                "UPDATE pg_catalog.pg_trigger SET tgtype = {value}
-                 WHERE oid OPERATOR(pg_catalog.=) ANY ($1)"
-            ),
-            &[self.triggers.clone().into()],
+        query::update(
+            "UPDATE pg_trigger SET tgtype = tgtype + $2 WHERE oid = ANY ($1)",
+            &[self.triggers.clone().into(), step.into()],
         )?;
         refresh_relation(self.parent);
         Ok(())

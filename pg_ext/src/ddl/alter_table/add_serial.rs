@@ -7,16 +7,16 @@
 use std::ffi::CString;
 
 use cluster::ddl::{CarriedStatement, ForeignLeaves, NodeCommand, Subject};
-use cluster::identifier::quote_identifier;
+use cluster::identifier::{Qualified, quote_identifier};
 use pg::Report;
 use pg::lists::cells;
 use pg::relation::qualified_name;
-use pg::rows::Required;
 use pg::strings::text_of;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
 use crate::catalog::own_work::OwnWork;
+use crate::ddl::common::parse_tree::strings_of;
 use crate::ddl::foreign_keys::is_skipped;
 use crate::ddl::sequences;
 use crate::schema_change::send;
@@ -29,13 +29,6 @@ pub struct AddedSerials {
     pub statement: *mut pg_sys::Node,
     /// An `ALTER SEQUENCE … OWNED BY …` for each new sequence.
     owned_by: Vec<String>,
-}
-
-/// The position of a serial type's name in the text, and its replacement.
-struct Replaced {
-    at: usize,
-    length: usize,
-    with: String,
 }
 
 /// Expands serial columns and creates their sequences on all nodes. `start` is where `text` begins in the string that
@@ -66,13 +59,10 @@ pub unsafe fn expand_serials(
             let at = at.saturating_sub(start);
             let sequence = make_sequence(rel, &name, type_name)?;
             let default = quote_literal(&sequence);
-            replaced.push(Replaced {
-                at,
-                length: word_length(&text[at.min(text.len())..]),
-                with: format!(
-                    "{type_name} NOT NULL DEFAULT nextval({default}::pg_catalog.regclass)"
-                ),
-            });
+            let length = word_length(&text[at.min(text.len())..]);
+            let with =
+                format!("{type_name} NOT NULL DEFAULT nextval({default}::pg_catalog.regclass)");
+            replaced.push((at..at + length, with));
             let column = quote_identifier(&name);
             owned_by.push(format!(
                 "ALTER SEQUENCE {sequence} OWNED BY {}.{column}",
@@ -84,9 +74,9 @@ pub unsafe fn expand_serials(
         return Ok(None);
     }
     let mut written = text.to_owned();
-    replaced.sort_by_key(|r| std::cmp::Reverse(r.at));
-    for Replaced { at, length, with } in replaced {
-        written.replace_range(at..at + length, &with);
+    replaced.sort_by_key(|(word, _)| std::cmp::Reverse(word.start));
+    for (word, with) in replaced {
+        written.replace_range(word, &with);
     }
     // SAFETY: `parse` takes no pointer, and its tree lives in the current memory context.
     let statement = unsafe { parse(&written)? };
@@ -135,19 +125,13 @@ pub unsafe fn is_serial(column: *mut pg_sys::ColumnDef) -> bool {
 /// The integer type behind a serial one.
 unsafe fn serial_type(type_name: *mut pg_sys::TypeName) -> Option<&'static str> {
     // SAFETY: `type_name` is null or a TypeName, whose `names` are Strings.
-    unsafe {
-        let names: Vec<String> = cells::<pg_sys::String>(type_name.as_ref()?.names)
-            .map(|n| text_of((*n).sval))
-            .collect();
-        match names.as_slice() {
-            [name] => match name.as_str() {
-                "smallserial" | "serial2" => Some("pg_catalog.int2"),
-                "serial" | "serial4" => Some("pg_catalog.int4"),
-                "bigserial" | "serial8" => Some("pg_catalog.int8"),
-                _ => None,
-            },
-            _ => None,
-        }
+    let names = unsafe { strings_of(type_name.as_ref()?.names) };
+    let [name] = names.as_slice() else { return None };
+    match name.as_str() {
+        "smallserial" | "serial2" => Some("pg_catalog.int2"),
+        "serial" | "serial4" => Some("pg_catalog.int4"),
+        "bigserial" | "serial8" => Some("pg_catalog.int8"),
+        _ => None,
     }
 }
 
@@ -167,18 +151,14 @@ fn make_sequence(rel: pg_sys::Oid, column: &str, type_name: &str) -> Result<Stri
         let label = c"seq".as_ptr();
         let chosen = pg_sys::ChooseRelationName(table, column.as_ptr(), label, namespace, false);
         let schema = text_of(pg_sys::get_namespace_name(namespace));
-        format!("{}.{}", quote_identifier(&schema), quote_identifier(&text_of(chosen)))
+        Qualified(&schema, &text_of(chosen)).to_string()
     };
     {
         let _own_work = OwnWork::begin();
         Spi::run(&format!("CREATE SEQUENCE {name} AS {type_name}"))?;
         Spi::run(&sequences::owner_statement(&name, rel))?;
     }
-    let sequence = Spi::get_one_with_args::<pg_sys::Oid>(
-        "SELECT $1::pg_catalog.regclass::pg_catalog.oid",
-        &[name.clone().into()],
-    )?;
-    let sequence = sequence.required("the new sequence")?;
+    let sequence = sequences::find_sequence(&name)?;
     if let Some(definition) = sequences::register(sequence)? {
         sequences::create_elsewhere(sequence, definition)?;
     }

@@ -15,6 +15,7 @@ use pgrx::prelude::*;
 use super::common::unique_keys::check_unique_key;
 use crate::catalog::distribution_key::key_columns;
 use crate::catalog::registry;
+use crate::ddl::common::parse_tree::strings_of;
 use crate::settings;
 use crate::tables::references;
 
@@ -61,7 +62,8 @@ pub unsafe fn check(
                         .detail("Partitions move between nodes by way of the WAL."));
                 }
                 Alter::AT_AddInherit | Alter::AT_DropInherit | Alter::AT_AddOf => {
-                    return Err(refused("change the inheritance of a sharded table"));
+                    return Err(refused("change the inheritance of a sharded table")
+                        .detail("The parent table or type may differ between the nodes."));
                 }
                 Alter::AT_SetRelOptions | Alter::AT_ResetRelOptions
                     if (*statement).objtype == pg_sys::ObjectType::OBJECT_TABLE =>
@@ -153,9 +155,8 @@ unsafe fn is_key(
     unsafe {
         match (*constraint).contype {
             CONSTR_PRIMARY | CONSTR_UNIQUE => {
-                let keys = cells::<pg_sys::String>((*constraint).keys);
-                let keys = keys.map(|key| text_of((*key).sval));
-                let keys: Vec<_> = column.into_iter().chain(keys).collect();
+                let keys: Vec<_> =
+                    column.into_iter().chain(strings_of((*constraint).keys)).collect();
                 check_unique_key(constraint, &keys, distribution)?;
                 Ok(true)
             }

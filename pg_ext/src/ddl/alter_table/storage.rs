@@ -25,10 +25,6 @@ use crate::schema_change::{lock_ddl, send};
 #[allow(unsafe_code)]
 pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Report> {
     use pg_sys::AlterTableType as Alter;
-    let is_reset = |command: *mut pg_sys::AlterTableCmd| {
-        // SAFETY: `command` is an element of the statement's `cmds`.
-        unsafe { (*command).subtype == Alter::AT_ResetRelOptions }
-    };
     // SAFETY: `statement` is a valid AlterTableStmt; the grammar makes lists of AlterTableCmd and, for these two, of
     // DefElem; ownership is a catalogue lookup.
     let (table, set, reset) = unsafe {
@@ -62,7 +58,8 @@ pub unsafe fn before(statement: *mut pg_sys::AlterTableStmt) -> Result<Step, Rep
                 earlier
                     .retain(|old: &String| options.iter().all(|new| name_of(new) != name_of(old)));
             }
-            if is_reset(command) { reset.extend(options) } else { set.extend(options) }
+            let is_reset = (*command).subtype == Alter::AT_ResetRelOptions;
+            if is_reset { reset.extend(options) } else { set.extend(options) }
         }
         (table, set, reset)
     };
@@ -137,8 +134,7 @@ pub fn apply(table: TableId, set: &[String], reset: &[String]) -> Result<(), Rep
     let kept = table.leaf_options.iter().filter(|option| !gone.contains(&name_of(option)));
     let options: Vec<String> = kept.chain(set).cloned().collect();
     query::update(
-        "UPDATE shardman.sharded_table SET leaf_options = $2
-         WHERE table_id = $1",
+        "UPDATE shardman.sharded_table SET leaf_options = $2 WHERE table_id = $1",
         &[(table.table_id.0 as i64).into(), options.into()],
     )?;
     note_changed_tables()

@@ -32,8 +32,7 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
         "WITH rules AS (
              SELECT ev_class FROM pg_rewrite WHERE oid = ANY (
                  SELECT objid FROM pg_depend
-                 WHERE classid = 'pg_rewrite'::regclass
-                   AND refclassid = 'pg_class'::regclass
+                 WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass
                    AND refobjid = ANY ($1))
              FOR SHARE),
          relations AS (
@@ -131,8 +130,7 @@ fn views_that_read(rels: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {
     let views = queries::look_up_pinned(
         "SELECT array_agg(DISTINCT r.ev_class)
          FROM pg_depend AS d JOIN pg_rewrite AS r ON r.oid = d.objid
-         WHERE d.classid = 'pg_rewrite'::regclass
-           AND d.refclassid = 'pg_class'::regclass
+         WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_class'::regclass
            AND d.refobjid = ANY ($1)",
         &[rels.into()],
     )?;

@@ -10,7 +10,7 @@ use pg::rows::Required;
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use super::placement::nodes_for_new_partitions;
+use super::placement::{no_active_node, nodes_for_new_partitions};
 use crate::catalog::{find_catalog, next_table_id, queries, registry};
 use crate::schema_change;
 use crate::schema_change::send::{note_everywhere, schema_everywhere};
@@ -179,11 +179,5 @@ fn choose_home_node(group: TableId) -> Result<NodeId, Report> {
     let homes = homes.required("the list of distributed schemas")?;
     let homes: Vec<_> = homes.into_iter().map(|node| NodeId(node as u32)).collect();
     let nodes = nodes_for_new_partitions(nodes.collect())?;
-    choose_node(group, &homes, &nodes).ok_or_else(|| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the cluster has no active node",
-        )
-        .hint("Look at shardman.nodes and at the server log.")
-    })
+    choose_node(group, &homes, &nodes).ok_or_else(no_active_node)
 }

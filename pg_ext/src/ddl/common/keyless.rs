@@ -20,6 +20,7 @@ use crate::catalog::distribution_key::is_whole;
 use crate::catalog::key_types::check_key_type;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ShardedTable, queries, registry};
+use crate::ddl::common::parse_tree::strings_of;
 use crate::settings;
 use crate::tables::unique;
 
@@ -102,10 +103,8 @@ fn possible_keys(rel: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
     let columns = queries::look_up_pinned::<Vec<i16>>(
         "SELECT ARRAY(
              SELECT a.attnum FROM pg_attribute AS a
-                  LEFT JOIN pg_index AS i
-                       ON i.indrelid = a.attrelid AND i.indisprimary
-             WHERE a.attrelid = $1 AND a.attnum > 0
-               AND NOT a.attisdropped AND a.attgenerated = ''
+                  LEFT JOIN pg_index AS i ON i.indrelid = a.attrelid AND i.indisprimary
+             WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
              ORDER BY coalesce(a.attnum = i.indkey[0], false) DESC, a.attnum)",
         &[rel.into()],
     )?;
@@ -168,11 +167,9 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
         // The key's columns depend on the table, and the table on their operator classes and collations.
         queries::write_pinned(
             "DELETE FROM pg_depend
-             WHERE classid = 'pg_class'::regclass
-               AND objid = $1
+             WHERE classid = 'pg_class'::regclass AND objid = $1
                AND (objsubid > 0 AND deptype = 'i'
-                    AND refclassid = classid AND refobjid = objid
-                    AND refobjsubid = 0
+                    AND refclassid = classid AND refobjid = objid AND refobjsubid = 0
                     OR objsubid = 0
                        AND refclassid = ANY (ARRAY['pg_opclass', 'pg_collation']::regclass[]))",
             &[parent.into()],
@@ -243,14 +240,11 @@ pub unsafe fn around_restored(
 ) -> Result<Step, Report> {
     // SAFETY: `pstmt` holds the statement that is about to run.
     let parent = unsafe { parent_of_key((*pstmt).utilityStmt) }?;
-    let step = decide()?;
-    match parent {
-        Some(parent) => keyless(parent, step),
-        None => Ok(step),
-    }
+    keyless(parent, decide()?)
 }
 
-fn keyless(parent: pg_sys::Oid, step: Step) -> Result<Step, Report> {
+fn keyless(parent: Option<pg_sys::Oid>, step: Step) -> Result<Step, Report> {
+    let Some(parent) = parent else { return Ok(step) };
     let (statement, finish) = match step {
         Step::Pass => (std::ptr::null_mut(), None),
         Step::Run { statement, finish } => (statement, finish),
@@ -288,10 +282,7 @@ pub unsafe fn around(
         return Ok(step);
     }
     // SAFETY: `pstmt` holds the statement that is about to run.
-    match unsafe { parent_of_key((*pstmt).utilityStmt) }? {
-        Some(parent) => keyless(parent, step),
-        None => Ok(step),
-    }
+    keyless(unsafe { parent_of_key((*pstmt).utilityStmt) }?, step)
 }
 
 /// The table that a statement gives a key without its distribution columns, or the table with one partition of
@@ -370,9 +361,8 @@ unsafe fn adds_other_key(
             return Ok(false);
         }
         let key: *mut pg_sys::Constraint = (*command).def.cast();
-        let columns = cells::<pg_sys::String>((*key).keys).map(|it| text_of((*it).sval));
         Ok([CONSTR_PRIMARY, CONSTR_UNIQUE].contains(&(*key).contype)
-            && lacks_key(rel, columns.collect())?)
+            && lacks_key(rel, strings_of((*key).keys))?)
     }
 }
 
@@ -411,11 +401,10 @@ unsafe fn makes_other_keys(
             }
         }
         for constraint in constraints {
-            let columns = cells::<pg_sys::String>((*constraint).keys).map(|it| text_of((*it).sval));
             match (*constraint).contype {
                 ConstrType::CONSTR_EXCLUSION => return Ok(false),
                 ConstrType::CONSTR_PRIMARY | ConstrType::CONSTR_UNIQUE => {
-                    makes |= lacks_key(table.rel, columns.collect())?
+                    makes |= lacks_key(table.rel, strings_of((*constraint).keys))?
                 }
                 _ => {}
             }

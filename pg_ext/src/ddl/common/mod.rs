@@ -14,6 +14,7 @@ pub mod keyless;
 pub mod next_layout;
 pub mod only;
 pub mod options;
+pub mod parse_tree;
 pub mod partition_guard;
 pub mod partition_key;
 pub mod placement;

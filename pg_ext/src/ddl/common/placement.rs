@@ -91,3 +91,12 @@ pub fn check_pins(
         None => Ok(()),
     }
 }
+
+/// The error if no node can take a new partition.
+pub fn no_active_node() -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the cluster has no active node",
+    )
+    .hint("Look at shardman.nodes and at the server log.")
+}

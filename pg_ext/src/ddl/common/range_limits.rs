@@ -16,8 +16,7 @@ pub fn check_unique_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Re
          FROM pg_index AS i
               JOIN pg_class AS c ON c.oid = i.indexrelid
               JOIN pg_attribute AS a ON a.attrelid = i.indrelid
-         WHERE i.indrelid = $1 AND i.indisunique
-           AND a.attname = $2::name
+         WHERE i.indrelid = $1 AND i.indisunique AND a.attname = $2::name
            AND a.attnum <> ALL (i.indkey::int2[])
          LIMIT 1",
         &[rel.into(), level.column.as_str().into()],

@@ -181,7 +181,8 @@ impl Recheck {
     }
 }
 
-fn is_managed(registry: &Registry, rel: Oid) -> bool {
+/// Whether a relation is a managed table, an index of one, or a managed sequence.
+pub fn is_managed(registry: &Registry, rel: Oid) -> bool {
     registry.managed_id(table_of_index(rel)).is_some() || registry.sequence(rel).is_some()
 }
 

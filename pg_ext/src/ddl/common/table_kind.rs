@@ -35,14 +35,14 @@ impl TableKind {
                 _ => {}
             }
             if pg_sys::creating_extension {
-                return Err(unsupported(format!(
+                return Err(Report::not_supported(format!(
                     "an extension script cannot create a {} table",
                     self.word
                 ))
                 .hint("Create the table with a separate statement, outside of the script."));
             }
             if !is_partition && !(*statement).inhRelations.is_null() {
-                return Err(unsupported(format!(
+                return Err(Report::not_supported(format!(
                     "a {} table cannot inherit from another table",
                     self.word
                 ))
@@ -54,13 +54,9 @@ impl TableKind {
 
     /// The error for a table that is not permanent.
     pub fn not_permanent(self, what: &str) -> Report {
-        unsupported(format!("{what} table cannot be {}", self.word)).hint(format!(
+        Report::not_supported(format!("{what} table cannot be {}", self.word)).hint(format!(
             "Create a permanent table, or leave out the options that make it {}.",
             self.word
         ))
     }
-}
-
-fn unsupported(message: String) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, message)
 }

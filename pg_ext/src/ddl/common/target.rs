@@ -11,6 +11,7 @@ use pgrx::prelude::*;
 
 use super::partition_guard::{direct_change_error, is_off_limits};
 use crate::catalog::{self, ActingAs, registry};
+use crate::ddl::common::parse_tree::strings_of;
 use crate::node::session_kind::is_node_session;
 
 /// A sharded or replicated table that the statement changes: itself, or its columns, indexes,
@@ -30,8 +31,7 @@ pub unsafe fn sharded_target(statement: *mut pg_sys::Node) -> Result<Option<pg_s
         return Err(direct_change_error(*leaf));
     }
     let registry = registry()?;
-    let tables = named.into_iter().map(table_of_index);
-    Ok(tables.into_iter().find(|rel| registry.managed_id(*rel).is_some()))
+    Ok(named.into_iter().map(table_of_index).find(|rel| registry.managed_id(*rel).is_some()))
 }
 
 /// The relations that a statement names, as far as it can be about tables.
@@ -97,8 +97,7 @@ pub unsafe fn relations_of(statement: *mut pg_sys::Node) -> Result<Vec<pg_sys::O
                         let sequences = cells::<pg_sys::RangeVar>((*grant).objects);
                         return Ok(sequences.filter_map(|range| relation_of(range)).collect());
                     }
-                    let schemas = cells::<pg_sys::String>((*grant).objects);
-                    return sequences_in(schemas.map(|schema| text_of((*schema).sval)).collect());
+                    return sequences_in(strings_of((*grant).objects));
                 }
                 // A role that may not use a schema may not use its tables.
                 let is_schema = (*grant).objtype == pg_sys::ObjectType::OBJECT_SCHEMA;
@@ -247,13 +246,10 @@ fn relations(
 
 /// Whether this node has what a statement is about.
 pub fn is_here(subject: &Subject) -> Result<bool, Report> {
-    if subject.is_everywhere() {
+    if subject.is_everywhere() || subject.is_list {
         return Ok(true);
     }
-    let Subject { relations, schemas, roles, is_list, replaced } = subject.clone();
-    if is_list {
-        return Ok(true);
-    }
+    let Subject { relations, schemas, roles, replaced, .. } = subject.clone();
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = Spi::get_one_with_args::<bool>(
         "SELECT NOT EXISTS (SELECT FROM pg_catalog.unnest($1) AS r(name) WHERE pg_catalog.to_regclass(name) IS NULL)

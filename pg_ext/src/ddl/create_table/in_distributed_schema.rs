@@ -2,10 +2,10 @@
 #![allow(unsafe_code)]
 
 use cluster::sharding::RequestedDistribution;
-use pg::Report;
 use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::strings::text_of;
+use pg::{Report, locks};
 use pgrx::prelude::*;
 
 use crate::catalog::key_types::check_key_type;
@@ -24,8 +24,7 @@ pub unsafe fn by_default(
     // SAFETY: `statement` is a valid CreateStmt.
     unsafe {
         let Some(schema) = distributed_schema((*statement).relation)? else { return Ok(None) };
-        let has_parent = !(*statement).partbound.is_null();
-        if has_parent {
+        if !(*statement).partbound.is_null() {
             return Ok(None);
         }
         let is_unlogged =
@@ -86,8 +85,7 @@ unsafe fn distributed_schema(relation: *mut pg_sys::RangeVar) -> Result<Option<S
             return Ok(None);
         }
         // CREATE TABLE takes this lock later. It waits for a transaction that distributes the schema.
-        let mode = pg_sys::AccessShareLock as i32;
-        pg_sys::LockDatabaseObject(pg_sys::NamespaceRelationId, schema, 0, mode);
+        locks::lock_object(pg_sys::NamespaceRelationId, schema, pg_sys::AccessShareLock);
         Ok(find_home(schema)?.map(|_| text_of(pg_sys::get_namespace_name(schema))))
     }
 }

@@ -10,10 +10,10 @@ use cluster::sharding::{
     RequestedDistribution, RequestedRanges, SecondLevel, TableDefinition, place,
 };
 use cluster::{NodeId, TableId};
-use pg::lists::{cells, list_of};
+use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::strings::text_of;
-use pg::{Report, compat, syscache};
+use pg::{Report, compat};
 use pgrx::prelude::*;
 
 use super::alter_table::add_serial::is_serial;
@@ -34,27 +34,22 @@ use super::sequences::options::share_used_sequences;
 use super::{ranges, sequences};
 use crate::catalog::key_types::check_key_type;
 use crate::catalog::{next_table_id, read_definition, registry, relation, replica_levels};
+use crate::ddl::common::options::without_shardman_options;
+use crate::ddl::common::parse_tree::{NewRelation, strings_of};
+use crate::ddl::common::placement::no_active_node;
 use crate::ha::replicas;
 use crate::node::identity;
-use crate::schema_change::{self, lock_ddl, send};
+use crate::schema_change::{self, send};
 use crate::settings;
 use crate::tables::replicated;
 
 /// A parent that PostgreSQL has just created, without leaves.
 pub struct CreatedTable {
-    namespace: pg_sys::Oid,
-    name: CString,
-    columns: Vec<String>,
-    /// The distribution expression, if one is given instead of columns.
-    expression: Option<String>,
+    distribution: RequestedDistribution,
     num_parts: u16,
     /// The table whose colocation group the new one joins.
     root: Option<Root>,
     leaf_options: Vec<String>,
-    foreign_keys: Taken,
-    /// The requested number of replicas of each partition.
-    replicas: Option<u16>,
-    ranges: Option<RequestedRanges>,
 }
 
 /// The table named by `colocate_with`, or the distributed schema.
@@ -112,51 +107,31 @@ pub unsafe fn before(
         check_shape(statement, &distribution)?;
         identity::my_identity()?;
 
-        let mut existing = pg_sys::InvalidOid;
-        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
-            (*statement).relation,
-            pg_sys::NoLock as i32,
-            &mut existing,
-        );
-        if pg_sys::isAnyTempNamespace(namespace) {
+        let new = NewRelation::resolve((*statement).relation);
+        if new.is_temporary {
             return Err(SHARDED.not_permanent("a temporary"));
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
         (*create).options = std::ptr::null_mut();
-        if existing == pg_sys::InvalidOid {
-            lock_ddl()?;
-            // Another transaction may have taken the name meanwhile.
-            existing = pg_sys::get_relname_relid((*(*statement).relation).relname, namespace);
-        }
-        if existing != pg_sys::InvalidOid {
+        if !new.claim()? {
             // PostgreSQL reports the existing table by an error, or a notice under IF NOT EXISTS.
             return Ok(Step::Run { statement: copy, finish: None });
         }
 
         let foreign_keys = foreign_keys::take_from_create(create)?;
-        let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
-        root.as_ref().map_or(Ok(()), Root::prepare_for_table)?;
-        let num_parts = num_parts(&distribution, root.as_ref())?;
-        (*create).partspec = match &distribution.expression {
+        let leaf_options = requested.storage.iter().map(print_parameter).collect();
+        let created = CreatedTable::new(distribution, leaf_options)?;
+        (*create).partspec = match &created.distribution.expression {
             Some(written) => key_expression::parse(written)?,
-            None => compat::hash_partition_spec(&c_strings(&distribution.columns)),
+            None => compat::hash_partition_spec(&c_strings(&created.distribution.columns)),
         };
-        let created = CreatedTable {
-            namespace,
-            name: std::ffi::CStr::from_ptr((*(*statement).relation).relname).to_owned(),
-            columns: distribution.columns,
-            expression: distribution.expression,
-            num_parts,
-            root,
-            leaf_options: requested.storage.iter().map(print_parameter).collect(),
-            foreign_keys,
-            replicas: distribution.replicas,
-            ranges: distribution.ranges,
+        let new_table = if created.num_parts == 1 {
+            NewTable::OnePartition
+        } else {
+            NewTable::SeveralPartitions
         };
-        let new_table =
-            if created.is_whole() { NewTable::OnePartition } else { NewTable::SeveralPartitions };
-        let mut finish = Finish::everywhere(move || created.finish());
+        let mut finish = Finish::everywhere(move || created.finish(new.created(), &foreign_keys));
         finish.new_table = Some(new_table);
         Ok(Step::Run { statement: copy, finish: Some(finish) })
     }
@@ -198,51 +173,27 @@ pub unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Option<*mut pg
         if (*(*pstmt).utilityStmt).type_ != pg_sys::NodeTag::T_CreateStmt {
             return None;
         }
-        let own = |option: &*mut pg_sys::DefElem| read_parameter(*option).is_of_creation();
-        let options = |pstmt: *mut pg_sys::PlannedStmt| {
-            let create: *mut pg_sys::CreateStmt = (*pstmt).utilityStmt.cast();
-            cells::<pg_sys::DefElem>((*create).options)
-        };
-        if !options(pstmt).any(|option| own(&option)) {
+        let options = (*(*pstmt).utilityStmt.cast::<pg_sys::CreateStmt>()).options;
+        if !cells(options).any(|option| read_parameter(option).is_of_creation()) {
             return None;
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
-        (*create).options = list_of(options(copy).filter(|option| !own(option)));
+        (*create).options = without_shardman_options((*create).options);
         Some(copy)
     }
 }
 
 impl CreatedTable {
-    /// Whether the table has one partition.
-    pub fn is_whole(&self) -> bool {
-        self.num_parts == 1
-    }
-
-    /// Describes the sharded table that an existing table is to become.
-    pub fn from_table(
-        rel: pg_sys::Oid,
+    /// Describes the sharded table, and prepares the colocation group that it joins.
+    pub fn new(
         distribution: RequestedDistribution,
         leaf_options: Vec<String>,
     ) -> Result<Self, Report> {
         let root = distribution.colocate_with.as_ref().map(find_root).transpose()?;
         root.as_ref().map_or(Ok(()), Root::prepare_for_table)?;
         let num_parts = num_parts(&distribution, root.as_ref())?;
-        let namespace = syscache::schema_of(rel);
-        let (name, foreign_keys) = (CString::default(), Taken::default());
-        let RequestedDistribution { columns, expression, replicas, ranges, .. } = distribution;
-        Ok(CreatedTable {
-            namespace,
-            name,
-            columns,
-            expression,
-            num_parts,
-            root,
-            leaf_options,
-            foreign_keys,
-            replicas,
-            ranges,
-        })
+        Ok(CreatedTable { distribution, num_parts, root, leaf_options })
     }
 
     fn check_key(&self, rel: pg_sys::Oid, columns: &[String]) -> Result<(), Report> {
@@ -256,28 +207,22 @@ impl CreatedTable {
 
     /// Gives the parent its leaves here and makes the same table everywhere
     /// else. The DDL lock is held.
-    #[allow(unsafe_code)]
-    pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: `self.name` is a C string that outlives the lookup.
-        let rel = unsafe {
-            pg_sys::CommandCounterIncrement();
-            pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
-        };
+    fn finish(&self, rel: pg_sys::Oid, foreign_keys: &Taken) -> Result<(), Report> {
         sequences::register_owned_sequences(rel)?;
         share_used_sequences(rel)?;
         let definition = self.definition(rel)?;
         let command = NodeCommand::CreateTable(definition.clone());
         send::send_to_all_while(&command, || create_from_definition(&definition))?;
         self.keep_replicas(definition.group_id)?;
-        foreign_keys::add(rel, &self.foreign_keys)
+        foreign_keys::add(rel, foreign_keys)
     }
 
     /// Sets the number of replicas of the table's group to the requested or default one.
     pub fn keep_replicas(&self, group: TableId) -> Result<(), Report> {
         let is_new = self.root.as_ref().is_none_or(|root| root.is_new);
         let by_default = || Some(settings::replicas()).filter(|it| *it > 0 && is_new);
-        match self.replicas {
-            Some(0) | None if self.ranges.is_some() => {
+        match self.distribution.replicas {
+            Some(0) | None if self.distribution.ranges.is_some() => {
                 match replica_levels::levels()?.get(&group) {
                     Some(_) => crate::catalog::ranges::refuse_replicas(group),
                     None => Ok(()),
@@ -293,11 +238,11 @@ impl CreatedTable {
 
     /// The definition that `rel` will have as a sharded table.
     pub fn definition(&self, rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
-        let (columns, partition_key) = match &self.expression {
+        let (columns, partition_key) = match &self.distribution.expression {
             Some(written) => {
                 KeyExpression::of(rel, written).map(|it| (it.columns, Some(it.partition_key)))?
             }
-            None => (self.columns.clone(), None),
+            None => (self.distribution.columns.clone(), None),
         };
         self.check_key(rel, &columns)?;
         let table_id = next_table_id()?;
@@ -317,11 +262,7 @@ impl CreatedTable {
             }
         };
         if placement.len() != usize::from(self.num_parts) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "the cluster has no active node",
-            )
-            .hint("Look at shardman.nodes and at the server log."));
+            return Err(no_active_node());
         }
         let options = self.leaf_options.clone();
         let definition = read_definition(rel, table_id, group_id, columns, placement, options)?;
@@ -334,7 +275,7 @@ impl CreatedTable {
     }
 
     fn second_level(&self, rel: pg_sys::Oid) -> Result<Option<SecondLevel>, Report> {
-        let Some(asked) = &self.ranges else { return Ok(None) };
+        let Some(asked) = &self.distribution.ranges else { return Ok(None) };
         let level = ranges::requested(rel, asked)?;
         range_limits::check_unique_keys(rel, &level)?;
         Ok(Some(level))
@@ -523,9 +464,7 @@ unsafe fn check_unique_keys(
                 }
                 pg_sys::NodeTag::T_Constraint => {
                     let constraint: *mut pg_sys::Constraint = element.cast();
-                    let keys = cells::<pg_sys::String>((*constraint).keys);
-                    let keys: Vec<_> = keys.map(|key| text_of((*key).sval)).collect();
-                    check_unique_key(constraint, &keys, distribution)?;
+                    check_unique_key(constraint, &strings_of((*constraint).keys), distribution)?;
                 }
                 _ => {}
             }

@@ -136,7 +136,7 @@ impl Change {
         let put_aside_leaves = leaves.iter().map(|leaf| put_aside(*leaf, &[]));
         let sources = put_aside_leaves.collect::<Result<Vec<_>, _>>()?;
         share_used_sequences(rel)?;
-        let created = CreatedTable::from_table(rel, distribution, leaf_options)?;
+        let created = CreatedTable::new(distribution, leaf_options)?;
         let mut definition = created.definition(rel)?;
         check_keys(rel, &definition)?;
         // Reserve the id, so that the next table gets another.
@@ -254,8 +254,7 @@ pub fn put_aside(rel: pg_sys::Oid, sequences: &[pg_sys::Oid]) -> Result<String, 
         &arguments[..1],
     )?;
     query::update(
-        "UPDATE pg_constraint SET connamespace = 'shardman'::regnamespace
-         WHERE conrelid = $1",
+        "UPDATE pg_constraint SET connamespace = 'shardman'::regnamespace WHERE conrelid = $1",
         &arguments[..1],
     )?;
     // Nothing of row security applies to a table that is only copied.
@@ -295,9 +294,7 @@ fn copy_rows(old: &str, definition: &TableDefinition) -> Result<(), Report> {
             "INSERT INTO {into} SELECT {columns} FROM {old}
              WHERE ctid OPERATOR(pg_catalog.>=) '({from},0)' AND ctid OPERATOR(pg_catalog.<) '({to},0)'"
         );
-        let rows = Spi::connect_mut(|client| -> Result<usize, Report> {
-            Ok(client.update(&statement, None, &[])?.len())
-        })?;
+        let rows = Spi::connect_mut(|spi| spi.update(&statement, None, &[]).map(|it| it.len()))?;
         progress.advance(rows as i64, to.min(pages));
         from = to;
         if from < pages && from % PAGES_PER_NOTICE == 0 {

@@ -3,8 +3,6 @@
 
 pub mod conversion;
 
-use std::ffi::CString;
-
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::sharding::{RequestedDistribution, StorageParameter, separate_options};
@@ -26,6 +24,7 @@ use super::try_online;
 use crate::catalog::database::is_upgraded;
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{queries, registry};
+use crate::ddl::common::parse_tree::NewRelation;
 use crate::schema_change::{self, lock_ddl};
 use crate::settings;
 use crate::tables::row_log;
@@ -88,13 +87,7 @@ fn requested(
         .unwrap_or_default())
 }
 
-/// A table that CREATE TABLE AS has just made and filled.
-pub struct FilledTable {
-    namespace: pg_sys::Oid,
-    name: CString,
-    kind: FilledKind,
-}
-
+/// What a table is to become once CREATE TABLE AS has filled it.
 enum FilledKind {
     /// A sharded table, with the storage parameters of its leaves.
     Sharded(RequestedDistribution, Vec<String>),
@@ -138,14 +131,8 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
             return Ok(if requested.is_local { without_options(pstmt) } else { Step::Pass });
         };
         let persistence = (*(*into).rel).relpersistence as u8;
-        let mut existing = pg_sys::InvalidOid;
-        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
-            (*into).rel,
-            pg_sys::NoLock as i32,
-            &mut existing,
-        );
-        if persistence != pg_sys::RELPERSISTENCE_PERMANENT || pg_sys::isAnyTempNamespace(namespace)
-        {
+        let new = NewRelation::resolve((*into).rel);
+        if persistence != pg_sys::RELPERSISTENCE_PERMANENT || new.is_temporary {
             let persistence = match persistence {
                 pg_sys::RELPERSISTENCE_UNLOGGED => "an unlogged",
                 _ => "a temporary",
@@ -162,16 +149,11 @@ pub unsafe fn before_table_as(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, R
             FilledKind::Sharded(..) => std::ptr::null_mut(),
             FilledKind::Replicated(_) => without_shardman_options((*into).options),
         };
-        if existing != pg_sys::InvalidOid {
+        if new.was_taken {
             // PostgreSQL reports the existing table by an error, or a notice under IF NOT EXISTS.
             return Ok(Step::Run { statement: copy, finish: None });
         }
-        let filled = FilledTable {
-            namespace,
-            name: std::ffi::CStr::from_ptr((*(*into).rel).relname).to_owned(),
-            kind,
-        };
-        let finish = Some(Finish::everywhere(move || filled.finish()));
+        let finish = Some(Finish::everywhere(move || kind.convert(new.created())));
         Ok(Step::Run { statement: copy, finish })
     }
 }
@@ -190,16 +172,10 @@ unsafe fn without_options(pstmt: *mut pg_sys::PlannedStmt) -> Step {
     }
 }
 
-impl FilledTable {
+impl FilledKind {
     /// Converts the table into a sharded or replicated one, as requested.
-    #[allow(unsafe_code)]
-    pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: `self.name` is a C string that outlives the lookup.
-        let rel = unsafe {
-            pg_sys::CommandCounterIncrement();
-            pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
-        };
-        let (mut distribution, leaf_options) = match &self.kind {
+    fn convert(&self, rel: pg_sys::Oid) -> Result<(), Report> {
+        let (mut distribution, leaf_options) = match self {
             FilledKind::Sharded(distribution, options) => (distribution.clone(), options.clone()),
             FilledKind::Replicated(log) => {
                 let log = log.as_deref().map(row_log::id_of).transpose()?;

@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::is_leaf_schema;
-use crate::catalog::{ActingAs, queries, read_latest, registry};
+use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::broadcast_state::{is_broadcast_to_all, is_broadcasting};
 use crate::ddl::common::drop_permit::is_permitted;
 use crate::ddl::common::in_use::{
@@ -81,7 +81,8 @@ pub fn before_drop(
             let query = format!(
                 "SELECT {owner} FROM pg_catalog.{catalog} WHERE oid OPERATOR(pg_catalog.=) '{object}'"
             );
-            rows::parse_all(&read_latest(class, &query)?)?.pop().unwrap_or(pg_sys::InvalidOid)
+            let found = queries::read_latest_uncached(class, &query)?;
+            rows::parse_all(&found)?.pop().unwrap_or(pg_sys::InvalidOid)
         }
         None => table_of_index(object),
     };

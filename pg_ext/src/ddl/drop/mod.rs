@@ -8,8 +8,7 @@ use cluster::ddl::{NodeCommand, TableLock};
 use cluster::identifier::quote_identifier;
 use pg::guc::with_settings;
 use pg::lists::cells;
-use pg::relation::{is_temporary_relation, qualified_name, relation_of, table_of_index};
-use pg::strings::text_of;
+use pg::relation::{is_temporary_relation, qualified_name, table_of_index};
 use pg::{Report, session, syscache};
 use pgrx::prelude::*;
 
@@ -24,6 +23,7 @@ use super::common::target::{granted_to, in_schema, owned_by};
 use super::sequences;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{note_changed_placement, registry, unregister_table};
+use crate::ddl::common::parse_tree::{dropped_relations, strings_of};
 use crate::ha::replicas;
 use crate::node::session_kind::is_node_session;
 use crate::schema_change::table_locks::lock_on_all_nodes;
@@ -37,8 +37,6 @@ pub struct DroppedObjects {
     tables: Vec<TableId>,
     /// The statement for the other nodes, without the objects that are local to this one.
     statement: String,
-    /// Whether `statement` names all objects of the user's statement.
-    is_whole: bool,
     /// Whether the other nodes keep their objects. Only for indexes: a table is on all nodes or on none.
     is_of_this_node: bool,
     /// Tables whose replicas lose the same indexes.
@@ -68,11 +66,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
         _ => return Ok(Step::Pass),
     };
     // SAFETY: for relations the objects are lists of name strings.
-    let named = || unsafe {
-        cells::<pg_sys::List>((*statement).objects)
-            .filter_map(|names| relation_of(pg_sys::makeRangeVarFromNameList(names)))
-            .collect::<Vec<_>>()
-    };
+    let named = || unsafe { dropped_relations(statement) };
     if let Some(leaf) = named().iter().find(|rel| is_off_limits(**rel)) {
         return Err(direct_change_error(*leaf));
     }
@@ -114,8 +108,7 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     };
     permit(managed.iter().map(|(rel, _)| *rel).collect());
     let is_of_this_node = noun == "INDEX" && !settings::sync_schema();
-    let dropped = DroppedObjects { tables, statement, is_whole, is_of_this_node, followed };
-    Ok(Step::run_then(Finish::new(dropped.reach(), move || dropped.finish())))
+    Ok(DroppedObjects { tables, statement, is_of_this_node, followed }.into_step(is_whole))
 }
 
 /// Drops the replicas of tables that are about to be dropped. Those of other colocated tables stay.
@@ -147,9 +140,7 @@ fn is_broadcast() -> bool {
 #[allow(unsafe_code)]
 unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
     // SAFETY: the objects of DROP SCHEMA are Strings.
-    let names: Vec<_> = unsafe {
-        cells::<pg_sys::String>(statement.objects).map(|name| text_of((*name).sval)).collect()
-    };
+    let names: Vec<_> = unsafe { strings_of(statement.objects) };
     let tables = || names.iter().map(|name| in_schema(name)).collect::<Result<Vec<_>, _>>();
     if tables()?.iter().all(Vec::is_empty) {
         return Ok(Step::Pass);
@@ -209,14 +200,8 @@ fn drop_with_tables(
     let registry = registry()?;
     let tables = rels.iter().filter_map(|rel| registry.managed_id(*rel)).collect();
     permit(rels);
-    let dropped = DroppedObjects {
-        tables,
-        statement,
-        is_whole,
-        is_of_this_node: false,
-        followed: Vec::new(),
-    };
-    Ok(Step::run_then(Finish::new(dropped.reach(), move || dropped.finish())))
+    let dropped = DroppedObjects { tables, statement, is_of_this_node: false, followed: vec![] };
+    Ok(dropped.into_step(is_whole))
 }
 
 /// The partitions of a replicated table are managed tables, too, and go with it.
@@ -238,9 +223,10 @@ fn managed(rels: &[pg_sys::Oid]) -> Result<Vec<(pg_sys::Oid, TableId)>, Report> 
 }
 
 impl DroppedObjects {
-    /// Where CASCADE may reach other managed tables.
-    pub fn reach(&self) -> Reach {
-        if self.is_whole { Reach::EveryNode } else { Reach::ThisNode }
+    /// CASCADE may reach other managed tables only if `statement` `is_whole`: it names all that the user has named.
+    fn into_step(self, is_whole: bool) -> Step {
+        let reach = if is_whole { Reach::EveryNode } else { Reach::ThisNode };
+        Step::run_then(Finish::new(reach, move || self.finish()))
     }
 
     /// Removes the tables from the shard map and drops the same elsewhere.

@@ -16,8 +16,10 @@ use crate::catalog::constraints::set_validated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ActingAs, definition_of, registry};
+use crate::ddl::common::parse_tree::run_utility;
 use crate::ddl::common::range_limits;
 use crate::partitions::hide::Hidden;
+use crate::partitions::lookup::catalog_list;
 use crate::schema_change::send;
 use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::tables::references;
@@ -44,10 +46,8 @@ pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
                 lock_on_all_nodes(referenced, TableLock::AccessExclusive)?;
             }
         }
-        let run = || {
-            // SAFETY: `Taken` holds valid foreign-key constraints, which live as long as the statement.
-            unsafe { run_alter_table(rel, *constraint) }
-        };
+        // SAFETY: `Taken` holds valid foreign-key constraints, which live as long as the statement.
+        let run = || unsafe { run_alter_table(rel, *constraint) };
         // Without the referenced table PostgreSQL says what is wrong.
         add_to_parent(rel, referenced.unwrap_or(rel), is_valid, run)?;
     }
@@ -179,20 +179,8 @@ unsafe fn run_alter_table(
         alter.relation = range;
         alter.objtype = pg_sys::ObjectType::OBJECT_TABLE;
         alter.cmds = list_of([command.into_pg()]);
-        let mut statement = PgBox::<pg_sys::PlannedStmt>::alloc_node(NodeTag::T_PlannedStmt);
-        statement.commandType = pg_sys::CmdType::CMD_UTILITY;
-        statement.utilityStmt = alter.into_pg().cast();
-        statement.stmt_location = -1;
-        pg_sys::ProcessUtility(
-            statement.into_pg(),
-            c"ALTER TABLE ADD FOREIGN KEY".as_ptr(),
-            false,
-            pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND,
-            std::ptr::null_mut(),
-            std::ptr::null_mut(),
-            pg_sys::CreateDestReceiver(pg_sys::CommandDest::DestNone),
-            std::ptr::null_mut(),
-        );
+        let context = pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
+        run_utility(alter.into_pg().cast(), c"ALTER TABLE ADD FOREIGN KEY", context);
     }
     Ok(())
 }
@@ -209,8 +197,7 @@ fn drop_triggers(
         "WITH gone AS (
              DELETE FROM pg_trigger WHERE tgconstraint = $1 RETURNING oid)
          DELETE FROM pg_depend AS d USING gone
-         WHERE d.classid = 'pg_trigger'::regclass
-           AND d.objid = gone.oid",
+         WHERE d.classid = 'pg_trigger'::regclass AND d.objid = gone.oid",
         &[constraint.into()],
     )?;
     syscache::invalidate_relation(rel);
@@ -223,8 +210,7 @@ fn drop_triggers(
 pub fn drop_parent_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let keys = query::select::<(pg_sys::Oid, pg_sys::Oid)>(
-        "SELECT oid, confrelid FROM pg_constraint
-             WHERE conrelid = $1 AND contype = 'f'",
+        "SELECT oid, confrelid FROM pg_constraint WHERE conrelid = $1 AND contype = 'f'",
         &[rel.into()],
     )?;
     keys.into_iter().try_for_each(|(key, referenced)| drop_triggers(key, rel, referenced))
@@ -235,21 +221,15 @@ fn rel_of(table: TableId) -> Result<pg_sys::Oid, Report> {
 }
 
 fn foreign_keys_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = query::get_one::<Vec<String>>(
-        "SELECT array_agg(conname::text) FROM pg_constraint
-         WHERE conrelid = $1 AND contype = 'f'",
+    catalog_list(
+        "SELECT array_agg(conname::text) FROM pg_constraint WHERE conrelid = $1 AND contype = 'f'",
         &[rel.into()],
-    )?;
-    Ok(found.unwrap_or_default())
+    )
 }
 
 fn constraint_oids(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = query::get_one::<Vec<pg_sys::Oid>>(
-        "SELECT array_agg(oid) FROM pg_constraint
-         WHERE conrelid = $1 AND contype = 'f'",
+    catalog_list(
+        "SELECT array_agg(oid) FROM pg_constraint WHERE conrelid = $1 AND contype = 'f'",
         &[rel.into()],
-    )?;
-    Ok(found.unwrap_or_default())
+    )
 }

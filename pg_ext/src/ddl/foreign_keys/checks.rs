@@ -28,8 +28,6 @@ pub unsafe fn check_reference(
     let registry = registry()?;
     // SAFETY: `constraint` is a valid Constraint.
     let (name, own_name) = unsafe { (referenced_name(constraint), syscache::relation_name(rel)) };
-    let refused =
-        |message: String| Report::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, message);
     if registry.table_of(rel).is_none() {
         return Ok(());
     }
@@ -38,14 +36,14 @@ pub unsafe fn check_reference(
         return check_referenced(referenced);
     }
     if registry.logged_of(referenced).is_some() {
-        return Err(refused(format!(
+        return Err(Report::not_supported(format!(
             "cannot reference table \"{name}\", which has a log, from sharded table \"{own_name}\""
         ))
         .detail("The log decides that a row goes without looking at sharded tables.")
         .hint(format!("Create \"{name}\" WITH (replicated) alone.")));
     }
     if registry.table_of(referenced).is_none() {
-        return Err(refused(format!(
+        return Err(Report::not_supported(format!(
             "cannot reference table \"{name}\" from sharded table \"{own_name}\""
         ))
         .detail(format!("Table \"{name}\" is not sharded: its rows are on this node only, those of \"{own_name}\" on every node."))
@@ -160,27 +158,20 @@ unsafe fn references_in(
     let mut constraints: Vec<*mut pg_sys::Constraint> = Vec::new();
     // SAFETY: `statement` is a valid utility statement; casts follow the tags, lists are the grammar's.
     unsafe {
-        let mut definitions: Vec<*mut pg_sys::Node> = Vec::new();
-        match (*statement).type_ {
+        let definitions: Vec<*mut pg_sys::Node> = match (*statement).type_ {
             NodeTag::T_CreateStmt => {
-                definitions.extend(cells::<pg_sys::Node>(
-                    (*statement.cast::<pg_sys::CreateStmt>()).tableElts,
-                ));
+                cells((*statement.cast::<pg_sys::CreateStmt>()).tableElts).collect()
             }
             NodeTag::T_AlterTableStmt => {
                 let alter: *mut pg_sys::AlterTableStmt = statement.cast();
                 if relation_of((*alter).relation).is_none() {
                     return Vec::new();
                 }
-                definitions.extend(
-                    cells::<pg_sys::AlterTableCmd>((*alter).cmds)
-                        .map(|command| (*command).def)
-                        .filter(|definition| !definition.is_null()),
-                );
+                cells::<pg_sys::AlterTableCmd>((*alter).cmds).map(|it| (*it).def).collect()
             }
-            _ => {}
-        }
-        for definition in definitions {
+            _ => Vec::new(),
+        };
+        for definition in definitions.into_iter().filter(|it| !it.is_null()) {
             match (*definition).type_ {
                 NodeTag::T_Constraint => constraints.push(definition.cast()),
                 NodeTag::T_ColumnDef => constraints.extend(cells::<pg_sys::Constraint>(
@@ -203,13 +194,11 @@ pub fn referencing_tables(rels: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Repo
              SELECT unnest($1)
              UNION
              SELECT k.conrelid FROM reached
-                  JOIN pg_constraint AS k ON k.confrelid = reached.rel
-                       AND k.contype = 'f'
+                  JOIN pg_constraint AS k ON k.confrelid = reached.rel AND k.contype = 'f'
                   JOIN (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
                        ON t.rel = k.conrelid)
          SELECT array_agg(rel ORDER BY rel) FROM reached
-         WHERE rel <> ALL ($1)
-           AND rel = ANY (SELECT rel FROM shardman.sharded_table)",
+         WHERE rel <> ALL ($1) AND rel = ANY (SELECT rel FROM shardman.sharded_table)",
         &[rels.to_vec().into()],
     )?;
     Ok(found.unwrap_or_default())

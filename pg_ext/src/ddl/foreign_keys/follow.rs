@@ -29,8 +29,7 @@ fn rename_and_defer() -> Result<(), Report> {
                   JOIN pg_depend AS d ON d.refobjid = k.oid
                        AND d.refclassid = 'pg_constraint'::regclass
                        AND d.classid = 'pg_constraint'::regclass
-                  JOIN pg_constraint AS lk ON lk.oid = d.objid
-                       AND lk.contype = 'f'
+                  JOIN pg_constraint AS lk ON lk.oid = d.objid AND lk.contype = 'f'
                   JOIN pg_class AS l ON l.oid = lk.conrelid
                   CROSS JOIN LATERAL (VALUES
                       (1, lk.conname <> k.conname,
@@ -68,8 +67,7 @@ fn to_validate() -> Result<Vec<(String, pg_sys::Oid)>, Report> {
                        AND d.refclassid = 'pg_constraint'::regclass
                        AND d.classid = 'pg_constraint'::regclass
                   JOIN pg_constraint AS k ON k.oid = d.refobjid
-             WHERE lk.contype = 'f' AND NOT lk.convalidated
-               AND k.contype = 'f' AND k.convalidated
+             WHERE lk.contype = 'f' AND NOT lk.convalidated AND k.contype = 'f' AND k.convalidated
              ORDER BY l.relname, lk.conname",
         &[],
     )

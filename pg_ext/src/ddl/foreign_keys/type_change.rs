@@ -71,8 +71,7 @@ fn over_columns(
     query::select(
         "WITH changed AS (
                  SELECT array_agg(attnum) AS numbers FROM pg_attribute
-                 WHERE attrelid = $1
-                   AND attname::text = ANY ($2))
+                 WHERE attrelid = $1 AND attname::text = ANY ($2))
              SELECT k.conrelid, array_agg(k.conname::text)
              FROM pg_constraint AS k, changed
              WHERE k.contype = 'f'

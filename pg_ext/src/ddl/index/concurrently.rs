@@ -1,7 +1,6 @@
 //! Statements whose work is a job: CREATE INDEX CONCURRENTLY and its like.
 #![allow(unsafe_code)]
 
-use std::ffi::CString;
 use std::panic::AssertUnwindSafe;
 
 use cluster::identifier::quote_identifier;
@@ -19,6 +18,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::{self, is_leaf_schema};
 use crate::catalog::{self, ActingAs, registry};
 use crate::ddl::common::keyless::{is_whole_table, lacks_key};
+use crate::ddl::common::parse_tree::{dropped_relations, range_var, run_utility};
 use crate::ddl::common::step::Step;
 use crate::ddl::common::target::check_top_level;
 use crate::ddl::redistribute;
@@ -84,9 +84,7 @@ pub unsafe fn before_drop(
         if !is_ours {
             return Ok(Step::Pass);
         }
-        cells::<pg_sys::List>((*statement).objects)
-            .filter_map(|names| relation_of(pg_sys::makeRangeVarFromNameList(names)))
-            .collect::<Vec<_>>()
+        dropped_relations(statement)
     };
     let registry = registry()?;
     // PostgreSQL takes one index at a time, and no CASCADE.
@@ -215,25 +213,10 @@ unsafe fn create_on(statement: *mut pg_sys::IndexStmt, name: &str) {
     // SAFETY: `statement` is a valid IndexStmt; the copies live in the current context.
     unsafe {
         let tried: *mut pg_sys::IndexStmt = pg_sys::copyObjectImpl(statement.cast()).cast();
-        let copied = |text: &str| {
-            let text = CString::new(text).unwrap_or_default();
-            pg_sys::pstrdup(text.as_ptr())
-        };
-        (*tried).relation = pg_sys::makeRangeVar(copied(LEAF_SCHEMA), copied(name), -1);
+        (*tried).relation = range_var(LEAF_SCHEMA, name);
         (*tried).concurrent = false;
-        let mut planned = PgBox::<pg_sys::PlannedStmt>::alloc_node(pg_sys::NodeTag::T_PlannedStmt);
-        planned.commandType = pg_sys::CmdType::CMD_UTILITY;
-        planned.utilityStmt = tried.cast();
-        pg_sys::ProcessUtility(
-            planned.into_pg(),
-            c"CREATE INDEX".as_ptr(),
-            false,
-            pg_sys::ProcessUtilityContext::PROCESS_UTILITY_QUERY,
-            std::ptr::null_mut(),
-            std::ptr::null_mut(),
-            pg_sys::CreateDestReceiver(pg_sys::CommandDest::DestNone),
-            std::ptr::null_mut(),
-        );
+        let context = pg_sys::ProcessUtilityContext::PROCESS_UTILITY_QUERY;
+        run_utility(tried.cast(), c"CREATE INDEX", context);
         pg_sys::CommandCounterIncrement();
     }
 }

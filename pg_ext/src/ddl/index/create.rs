@@ -3,7 +3,7 @@
 use cluster::ddl::{NodeCommand, TableLock};
 use pg::relation::relation_of;
 use pg::rows::Required;
-use pg::{Report, query, syscache, transaction};
+use pg::{Report, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::concurrently;
@@ -17,23 +17,12 @@ use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::common::unique_keys::check_unique_index;
 use crate::ha::replicas;
 use crate::partitions::hide::Hidden;
+use crate::partitions::lookup::catalog_list;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
 use crate::tables::{replicated, row_log};
-
-/// An index that PostgreSQL is about to create on a parent and its local leaves.
-pub struct CreatedIndex {
-    parent: pg_sys::Oid,
-    is_unique: bool,
-    /// ON ONLY of a replicated table: its partitions get theirs by statements of their own.
-    is_only: bool,
-    hidden: Option<Hidden>,
-    rights: SchemaRights,
-    indexes_before: Vec<pg_sys::Oid>,
-    replicas_follow: bool,
-}
 
 /// Decides how to run a CREATE INDEX.
 ///
@@ -77,36 +66,24 @@ pub unsafe fn before(
     // SAFETY: `statement` is a valid IndexStmt.
     let is_only =
         unsafe { !(*(*statement).relation).inh } && registry.replicated_of(parent).is_some();
-    let created = CreatedIndex {
-        parent,
-        is_unique,
-        is_only,
-        hidden,
-        rights,
-        indexes_before,
-        replicas_follow,
-    };
-    Ok(Step::run_then(Finish::everywhere(move || created.finish())))
-}
-
-impl CreatedIndex {
-    /// Restores the hidden leaves and creates the index on the other nodes, under the name it got here.
-    pub fn finish(&self) -> Result<(), Report> {
+    // Afterwards the other nodes create the index, under the name that it has got here.
+    Ok(Step::run_then(Finish::everywhere(move || {
         transaction::next_command();
-        self.rights.give_back()?;
-        if let Some(hidden) = &self.hidden {
+        rights.give_back()?;
+        if let Some(hidden) = &hidden {
             hidden.show()?;
         }
         if !settings::sync_schema() {
             schema_change::note_other_work();
             return Ok(());
         }
-        let indexes = indexes_of(self.parent)?;
-        let new = indexes.into_iter().find(|index| !self.indexes_before.contains(index));
+        let indexes = indexes_of(parent)?;
+        let new = indexes.into_iter().find(|index| !indexes_before.contains(index));
         // IF NOT EXISTS may have created no index.
         let Some(index) = new else { return Ok(()) };
         let mut statement = describe_index(index)?;
-        if self.is_only {
+        // ON ONLY of a replicated table: its partitions get their indexes by statements of their own.
+        if is_only {
             // The name is then quoted as in the statement, whatever `quote_all_identifiers` says.
             let _acting = ActingAs::owner_of_the_catalogs();
             let name = pgrx::spi::quote_identifier(syscache::relation_name(index));
@@ -116,12 +93,11 @@ impl CreatedIndex {
                 1,
             );
         }
-        let schema = syscache::schema_name_of(self.parent);
-        let table = syscache::relation_name(self.parent);
-        let is_unique = self.is_unique;
+        let schema = syscache::schema_name_of(parent);
+        let table = syscache::relation_name(parent);
         send::send_to_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
-        if self.replicas_follow { replicas::align_everywhere(self.parent) } else { Ok(()) }
-    }
+        if replicas_follow { replicas::align_everywhere(parent) } else { Ok(()) }
+    })))
 }
 
 /// Applies a CREATE INDEX that another node has forwarded.
@@ -137,13 +113,7 @@ pub fn apply(schema: &str, table: &str, is_unique: bool, statement: &str) -> Res
 }
 
 fn indexes_of(parent: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let indexes = query::get_one::<Vec<pg_sys::Oid>>(
-        "SELECT array_agg(indexrelid) FROM pg_index
-         WHERE indrelid = $1",
-        &[parent.into()],
-    )?;
-    Ok(indexes.unwrap_or_default())
+    catalog_list("SELECT array_agg(indexrelid) FROM pg_index WHERE indrelid = $1", &[parent.into()])
 }
 
 #[allow(unsafe_code)]

@@ -6,7 +6,6 @@
 //! that has a subscription.
 
 use std::ffi::c_char;
-use std::ptr::null_mut;
 
 use pg::Report;
 use pg::lists::cells;
@@ -17,6 +16,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{queries, registry};
+use crate::ddl::common::parse_tree::run_utility;
 use crate::ddl::common::step::{Finish, Step};
 use crate::schema_change;
 
@@ -82,26 +82,15 @@ impl Subscription {
     /// Drops the subscription with its slot, which would otherwise make the publisher keep its WAL forever.
     #[allow(unsafe_code)]
     fn drop_with_slot(&self) {
-        use pg_sys::NodeTag::{T_DropSubscriptionStmt, T_PlannedStmt};
+        use pg_sys::NodeTag::T_DropSubscriptionStmt;
         // SAFETY: the nodes are zeroed, and their needed fields are set. A CREATE SUBSCRIPTION that creates a slot runs
         // at top level outside of a transaction block, as this must.
         unsafe {
             let mut drop =
                 PgBox::<pg_sys::DropSubscriptionStmt>::alloc_node(T_DropSubscriptionStmt);
             drop.subname = self.name;
-            let mut planned = PgBox::<pg_sys::PlannedStmt>::alloc_node(T_PlannedStmt);
-            planned.commandType = pg_sys::CmdType::CMD_UTILITY;
-            planned.utilityStmt = drop.into_pg().cast();
-            pg_sys::ProcessUtility(
-                planned.into_pg(),
-                c"DROP SUBSCRIPTION".as_ptr(),
-                false,
-                pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL,
-                null_mut(),
-                null_mut(),
-                pg_sys::CreateDestReceiver(pg_sys::CommandDest::DestNone),
-                null_mut(),
-            );
+            let context = pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+            run_utility(drop.into_pg().cast(), c"DROP SUBSCRIPTION", context);
         }
     }
 }

@@ -189,8 +189,7 @@ pub(super) unsafe fn granted_objects(
         }
         if (*grant).targtype == pg_sys::GrantTargetType::ACL_TARGET_ALL_IN_SCHEMA {
             let functions = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
-                "SELECT array_agg(oid) FROM pg_proc
-                 WHERE pronamespace = ANY ($1)",
+                "SELECT array_agg(oid) FROM pg_proc WHERE pronamespace = ANY ($1)",
                 &[granted_schemas(grant).into()],
             )?;
             let functions = functions.unwrap_or_default().into_iter();
@@ -226,8 +225,7 @@ unsafe fn granted_views_and_schemas(
             return Ok(named.filter_map(|range| address(view_or_type(range)?)).collect());
         }
         let views = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
-            "SELECT array_agg(oid) FROM pg_class
-             WHERE relnamespace = ANY ($1) AND relkind = 'v'",
+            "SELECT array_agg(oid) FROM pg_class WHERE relnamespace = ANY ($1) AND relkind = 'v'",
             &[granted_schemas(grant).into()],
         )?;
         Ok(views.into_iter().flatten().map(relation_address).collect())

@@ -9,6 +9,7 @@ use pgrx::prelude::*;
 use super::changed::granted_objects;
 use crate::catalog::objects::{addresses, relation_address, with_portable_printing};
 use crate::catalog::queries;
+use crate::ddl::common::parse_tree::strings_of;
 
 /// Refuses a GRANT or REVOKE that the user may make in the name of several roles. PostgreSQL takes
 /// the first in the order of their OIDs, which is each node's own.
@@ -64,7 +65,7 @@ unsafe fn plain_names(grant: *mut pg_sys::GrantStmt) -> (&'static str, Vec<Strin
             OBJECT_PARAMETER_ACL => "parameter",
             _ => return ("", Vec::new()),
         };
-        (kind, cells::<pg_sys::String>((*grant).objects).map(|it| text_of((*it).sval)).collect())
+        (kind, strings_of((*grant).objects))
     }
 }
 

@@ -52,18 +52,13 @@ unsafe fn made_in(statement: *mut pg_sys::Node) -> Option<pg_sys::Oid> {
     use pg_sys::NodeTag::*;
     // SAFETY: each cast follows the tag; the grammar makes a RangeVar or a list of names.
     unsafe {
+        let of =
+            |relation: *mut pg_sys::RangeVar| Some(pg_sys::RangeVarGetCreationNamespace(relation));
         let names = match (*statement).type_ {
-            T_ViewStmt => {
-                let view = (*statement.cast::<pg_sys::ViewStmt>()).view;
-                return Some(pg_sys::RangeVarGetCreationNamespace(view));
-            }
-            T_CreateSeqStmt => {
-                let sequence = (*statement.cast::<pg_sys::CreateSeqStmt>()).sequence;
-                return Some(pg_sys::RangeVarGetCreationNamespace(sequence));
-            }
+            T_ViewStmt => return of((*statement.cast::<pg_sys::ViewStmt>()).view),
+            T_CreateSeqStmt => return of((*statement.cast::<pg_sys::CreateSeqStmt>()).sequence),
             T_CompositeTypeStmt => {
-                let name = (*statement.cast::<pg_sys::CompositeTypeStmt>()).typevar;
-                return Some(pg_sys::RangeVarGetCreationNamespace(name));
+                return of((*statement.cast::<pg_sys::CompositeTypeStmt>()).typevar);
             }
             T_CreateFunctionStmt => (*statement.cast::<pg_sys::CreateFunctionStmt>()).funcname,
             T_DefineStmt => (*statement.cast::<pg_sys::DefineStmt>()).defnames,

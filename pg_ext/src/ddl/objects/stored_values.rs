@@ -16,7 +16,7 @@ use pgrx::prelude::*;
 use super::changed::changed_object;
 use crate::catalog::{catalog, queries, ranges, registry};
 use crate::ddl::common::drop_permit::is_permitted;
-use crate::ddl::common::in_use::{check_group_not_moving, with_log_or_replicas};
+use crate::ddl::common::in_use::{check_group_not_moving, in_use, with_log_or_replicas};
 use crate::ddl::common::stored_names::settle;
 use crate::ddl::common::target::relations_of;
 use crate::schema_change::send::note_everywhere;
@@ -169,9 +169,10 @@ impl TypeChange {
             // While an ordinary table is distributed, only the new table is known to the cluster.
             if let Some(job) = job_of_schema(schema) {
                 let message = format!("cannot alter type {}", self.type_name);
-                return Err(Report::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message)
-                    .detail(format!("Job {job} is copying a table that uses it."))
-                    .hint("Wait for it with shardman.wait_cmd(), or stop it with shardman.cancel_cmd()."));
+                return Err(in_use(
+                    &message,
+                    &format!("Job {job} is copying a table that uses it."),
+                ));
             }
         }
         Ok(())

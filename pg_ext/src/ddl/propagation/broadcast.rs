@@ -1,5 +1,5 @@
 //! `shardman.broadcast_all_sql`, `broadcast_sql` and `broadcast_query`: a text
-//! that runs on every node, as the user who asks and in the user's transaction.
+//! that runs on every node, as the current user and in the user's transaction.
 
 use std::ffi::CString;
 use std::ptr::null_mut;

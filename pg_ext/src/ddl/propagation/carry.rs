@@ -11,7 +11,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::ForeignKeyDefinition;
 use pg::guc::set_setting;
 use pg::relation::{printed_name, qualified_name, relation_of};
-use pg::{Report, query, transaction};
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 
 use super::node_local::{after_ordinary_tables, new_ordinary_tables};
@@ -24,7 +24,7 @@ use super::{overloads, schema_elements, shadowed};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
-use crate::catalog::{ActingAs, definition_of, registry};
+use crate::catalog::{definition_of, registry};
 use crate::ddl::alter_table::add_serial::{self, AddedSerials};
 use crate::ddl::alter_table::computed_values::{self, Received, Values};
 use crate::ddl::common::align::align;
@@ -50,6 +50,7 @@ use crate::ddl::sequences::{self, SequenceChange};
 use crate::ddl::{alter_table, tablespace};
 use crate::ha::replicas;
 use crate::node::session_kind::is_node_session;
+use crate::partitions::lookup::catalog_list;
 use crate::schema_change::send::{bring_needs_of, bring_objects, send_dependencies};
 use crate::schema_change::table_locks::{lock_of, lock_on_all_nodes};
 use crate::schema_change::{self, lock_ddl, send};
@@ -58,8 +59,6 @@ use crate::tables::{replicated, row_log};
 
 /// A statement that PostgreSQL is about to run here.
 pub struct CarriedHere {
-    /// Where the statement takes effect.
-    pub reach: step::Reach,
     carried: CarriedStatement,
     table: Option<pg_sys::Oid>,
     aside: Option<Aside>,
@@ -114,7 +113,9 @@ pub unsafe fn before(
         let Some(coverage) = coverage_of(&tag) else { return Ok(Step::Pass) };
         let table = sharded_target(statement)?;
         let is_broadcast = settings::broadcast_ddl() && !is_of_this_node(statement)?;
-        if is_lock_for_reading(statement) {
+        // pg_dump takes ACCESS SHARE locks in a read-only transaction. A local lock suffices: it blocks only
+        // statements that need this node's copy of the table, too.
+        if as_lock(statement).is_some_and(|lock| lock.mode == pg_sys::AccessShareLock as i32) {
             return Ok(Step::Pass);
         }
         if table.is_none() {
@@ -146,7 +147,8 @@ pub unsafe fn before(
                 if is_broadcast
                     || settings::sync_schema()
                         && (concerns_managed_role(statement)
-                            || concerns_new_objects(statement)
+                            // Default privileges must be the same on every node.
+                            || (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt
                             || tablespace::managed_tablespace(statement)?.is_some()
                             || changes_needed(statement)?) =>
             {
@@ -154,34 +156,6 @@ pub unsafe fn before(
             }
             (None, _, _) => Ok(Step::Pass),
         }
-    }
-}
-
-/// Whether a statement alters default privileges, which must be the same on every node.
-#[allow(unsafe_code)]
-unsafe fn concerns_new_objects(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: every node has a tag.
-    unsafe { (*statement).type_ == pg_sys::NodeTag::T_AlterDefaultPrivilegesStmt }
-}
-
-/// Whether a statement is LOCK TABLE in ACCESS SHARE mode, which pg_dump runs in a read-only transaction. A local lock
-/// suffices: it blocks only statements that need this node's copy of the table, too.
-#[allow(unsafe_code)]
-unsafe fn is_lock_for_reading(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: the cast follows the tag.
-    unsafe {
-        (*statement).type_ == pg_sys::NodeTag::T_LockStmt
-            && (*statement.cast::<pg_sys::LockStmt>()).mode == pg_sys::AccessShareLock as i32
-    }
-}
-
-/// Whether a statement is LOCK TABLE … NOWAIT.
-#[allow(unsafe_code)]
-unsafe fn is_lock_nowait(statement: *mut pg_sys::Node) -> bool {
-    // SAFETY: the cast follows the tag.
-    unsafe {
-        (*statement).type_ == pg_sys::NodeTag::T_LockStmt
-            && (*statement.cast::<pg_sys::LockStmt>()).nowait
     }
 }
 
@@ -235,7 +209,6 @@ unsafe fn carry(
         check_grantor()?;
     }
     let mut here = CarriedHere {
-        reach,
         carried: CarriedStatement {
             statement,
             // SAFETY: `node` is the utility statement of `pstmt`.
@@ -311,7 +284,7 @@ unsafe fn carry(
         }
         if lock.is_some() {
             // SAFETY: `node` is the utility statement of `pstmt`.
-            if unsafe { is_lock_nowait(node) } {
+            if unsafe { as_lock(node) }.is_some_and(|lock| lock.nowait) {
                 replicated::lock_at_once(rel)?;
             } else {
                 replicated::before_change(rel)?;
@@ -388,7 +361,7 @@ unsafe fn carry(
         here.constraints_before = constraints_of(rel)?;
         here.aside = Aside::set(rel, here.carried.foreign_leaves)?;
     }
-    Ok(Step::Run { statement: rest, finish: Some(Finish::new(here.reach, move || here.finish())) })
+    Ok(Step::Run { statement: rest, finish: Some(Finish::new(reach, move || here.finish())) })
 }
 
 /// Returns whether the table has replicas that follow the statement.
@@ -591,24 +564,16 @@ fn check_result(rel: pg_sys::Oid) -> Result<(), Report> {
 }
 
 fn constraints_of(rel: pg_sys::Oid) -> Result<Vec<pg_sys::Oid>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = query::get_one::<Vec<pg_sys::Oid>>(
-        "SELECT array_agg(oid) FROM pg_constraint
-         WHERE conrelid = $1",
-        &[rel.into()],
-    )?;
-    Ok(found.unwrap_or_default())
+    catalog_list("SELECT array_agg(oid) FROM pg_constraint WHERE conrelid = $1", &[rel.into()])
 }
 
 fn new_constraints(rel: pg_sys::Oid, before: &[pg_sys::Oid]) -> Result<Vec<String>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = query::get_one::<Vec<String>>(
+    catalog_list(
         "SELECT array_agg(conname::text ORDER BY oid)
          FROM pg_constraint
          WHERE conrelid = $1 AND oid <> ALL ($2)",
         &[rel.into(), before.to_vec().into()],
-    )?;
-    Ok(found.unwrap_or_default())
+    )
 }
 
 /// The statement's own part of the query string.
@@ -631,4 +596,11 @@ unsafe fn statement_text(
 fn not_on_sharded(tag: &str, why: &str) -> Report {
     Report::not_supported(format!("{tag} is not supported on sharded tables"))
         .detail(format!("Reason: {why}."))
+}
+
+/// The statement, if it is LOCK TABLE.
+#[allow(unsafe_code)]
+unsafe fn as_lock(statement: *mut pg_sys::Node) -> Option<pg_sys::LockStmt> {
+    // SAFETY: the statement is valid, and its tag names its type.
+    unsafe { pgrx::is_a(statement, pg_sys::NodeTag::T_LockStmt).then(|| *statement.cast()) }
 }

@@ -56,7 +56,7 @@ pub fn run_checked(
     };
     let before = unknown()?;
     let Some((first, _)) = before.first() else { return run() };
-    // USING leaves no dependency that would tell what it has called.
+    // USING leaves no dependency that would show what it has called.
     if *fills_rows {
         return Err(refusal(first));
     }

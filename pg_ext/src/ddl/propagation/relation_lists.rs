@@ -5,11 +5,12 @@ use std::cell::RefCell;
 
 use cluster::ddl::Subject;
 use pg::Report;
-use pg::lists::cells;
-use pg::relation::{qualified_name, relation_of, table_of_index};
+use pg::lists::{cells, list_of};
+use pg::relation::{qualified_name, relation_of};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
+use crate::ddl::common::recheck::is_managed;
 use crate::ddl::common::step::Step;
 
 thread_local! {
@@ -87,17 +88,11 @@ pub unsafe fn shorten(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, R
                 false => object.cast(),
             };
             relation_of(range).is_some_and(|rel| {
-                registry.managed_id(table_of_index(rel)).is_some()
-                    || registry.sequence(rel).is_some()
-                    || subject.relations.contains(&qualified_name(rel))
+                is_managed(&registry, rel) || subject.relations.contains(&qualified_name(rel))
             })
         };
-        let mut kept = std::ptr::null_mut();
-        for object in cells::<pg_sys::Node>(*list).filter(|object| is_meant(*object)) {
-            kept = pg_sys::lappend(kept, object.cast());
-        }
-        *list = kept;
-        Ok(Some(match kept.is_null() {
+        *list = list_of(cells(*list).filter(|object| is_meant(*object)));
+        Ok(Some(match list.is_null() {
             true => Step::Done,
             false => Step::Run { statement: copy, finish: None },
         }))

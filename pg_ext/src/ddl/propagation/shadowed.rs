@@ -43,7 +43,7 @@ const KINDS: [Kind; 5] = [
 ];
 
 /// Refuses the text of a statement that other nodes are to run, if a temporary object hides one of its names. The
-/// text does not tell a table's name from a column's, so some statements are refused needlessly.
+/// text does not distinguish a table's name from a column's, so some statements are refused needlessly.
 pub fn check(statement: &str) -> Result<(), Report> {
     let path = search_path();
     if !path.iter().any(|schema| is_temporary(*schema)) {

@@ -11,6 +11,7 @@ use pgrx::prelude::*;
 
 use super::relation_lists::has_list;
 use crate::catalog::{ActingAs, registry};
+use crate::ddl::common::parse_tree::strings_of;
 use crate::ddl::common::target::relations_of;
 use crate::ddl::objects::changed::is_needed_view;
 use crate::settings;
@@ -24,8 +25,7 @@ pub unsafe fn is_of_this_node(statement: *mut pg_sys::Node) -> Result<bool, Repo
     use pg_sys::ObjectType::OBJECT_LARGEOBJECT;
     let is_in = |names: *mut pg_sys::List| {
         // SAFETY: `names` is a list of Strings, as the grammar makes it for a new object.
-        let first = unsafe { cells::<pg_sys::String>(names).next().map(|it| text_of((*it).sval)) };
-        first.is_some_and(|schema| schema.starts_with("pg_temp"))
+        unsafe { strings_of(names) }.first().is_some_and(|schema| schema.starts_with("pg_temp"))
     };
     // SAFETY: each cast follows the tag.
     let is_new_here = unsafe {
@@ -119,9 +119,8 @@ pub unsafe fn subject_of(statement: *mut pg_sys::Node) -> Result<Subject, Report
                 for option in cells::<pg_sys::DefElem>((*alter).options) {
                     match text_of((*option).defname).as_str() {
                         "schemas" => {
-                            let names = cells::<pg_sys::String>((*option).arg.cast());
-                            let names = names.map(|name| quote_identifier(&text_of((*name).sval)));
-                            subject.schemas = names.collect();
+                            let names = strings_of((*option).arg.cast());
+                            subject.schemas = names.iter().map(|it| quote_identifier(it)).collect();
                         }
                         _ => roles.extend(role_names((*option).arg.cast())),
                     }
@@ -155,9 +154,7 @@ pub fn read_by_view(view: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
     let read = query::get_one::<Vec<pg_sys::Oid>>(
         "SELECT array_agg(DISTINCT d.refobjid)
          FROM pg_rewrite AS r
-              JOIN pg_depend AS d
-                   ON d.classid = 'pg_rewrite'::regclass
-                  AND d.objid = r.oid
+              JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
                   AND d.refclassid = 'pg_class'::regclass
          WHERE r.ev_class = $1 AND d.refobjid <> $1",
         &[view.into()],

@@ -4,14 +4,15 @@ use cluster::TableId;
 use cluster::ddl::SubpartChange;
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, Subpart};
+use pg::Report;
 use pg::relation::{owner_name, owner_of};
-use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::tablespaces::tablespace_clause;
 use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
 use crate::ddl::foreign_keys::{enforce, enforce_without_validation};
+use crate::partitions::lookup::catalog_list;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::txn::statement_snapshot::LatestHere;
 
@@ -95,13 +96,12 @@ fn give_to_owner(table: &ShardedTable, name: &str) -> Result<(), Report> {
 }
 
 fn leaves_here(table: &ShardedTable) -> Result<Vec<LeafName>, Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let names = query::get_one::<Vec<String>>(
+    let names = catalog_list::<String>(
         "SELECT array_agg(c.relname::text ORDER BY c.relname)
          FROM pg_inherits AS i
               JOIN pg_class AS c ON c.oid = i.inhrelid
          WHERE i.inhparent = $1 AND c.relkind = 'p'",
         &[table.rel.into()],
     )?;
-    Ok(names.unwrap_or_default().iter().filter_map(|name| LeafName::parse(name)).collect())
+    Ok(names.iter().filter_map(|name| LeafName::parse(name)).collect())
 }

@@ -102,6 +102,7 @@ fn wrong_state(rel: pg_sys::Oid, number: i32, state: &str) -> Report {
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("subpartition {number} of {} {state}", printed_name(rel)),
     )
+    .hint("Look at shardman.subparts.")
 }
 
 /// Takes the DDL lock, and checks that the table's ranges can be changed.

@@ -7,7 +7,7 @@ use cluster::sharding::LeafName;
 use cluster::{PartitionNumber, TableId};
 use pg::relation::qualified_name;
 use pg::transaction::in_transaction;
-use pg::{Report, rows, syscache};
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -19,23 +19,23 @@ use crate::jobs::RunningTask;
 /// Limits the wait to create a trigger, since later writers queue behind it.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
 
-/// The columns of a key that tells the rows of a table apart, if it has one.
+/// The columns of a key that identifies the rows of a table, if it has one.
 pub fn key_of(rel: pg_sys::Oid) -> Result<Option<Vec<String>>, Report> {
-    queries::look_up::<Vec<String>>(
+    queries::look_up_pinned::<Vec<String>>(
         "SELECT (SELECT k.columns
                  FROM (SELECT NOT i.indisprimary AS is_other,
-                              ARRAY(SELECT a.attname::pg_catalog.text
-                                    FROM pg_catalog.unnest(i.indkey::pg_catalog.int2[]) WITH ORDINALITY AS c(number, place)
-                                         JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) i.indrelid
-                                              AND a.attnum OPERATOR(pg_catalog.=) c.number
-                                    WHERE c.place OPERATOR(pg_catalog.<=) i.indnkeyatts) AS columns
-                       FROM pg_catalog.pg_index AS i
-                       WHERE i.indrelid OPERATOR(pg_catalog.=) $1 AND i.indisunique AND i.indimmediate
+                              ARRAY(SELECT a.attname::text
+                                    FROM unnest(i.indkey::int2[]) WITH ORDINALITY AS c(number, place)
+                                         JOIN pg_attribute AS a ON a.attrelid = i.indrelid
+                                              AND a.attnum = c.number
+                                    WHERE c.place <= i.indnkeyatts) AS columns
+                       FROM pg_index AS i
+                       WHERE i.indrelid = $1 AND i.indisunique AND i.indimmediate
                          AND i.indpred IS NULL AND i.indexprs IS NULL) AS k
-                 WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_attribute AS a
-                                   WHERE a.attrelid OPERATOR(pg_catalog.=) $1 AND NOT a.attnotnull
-                                     AND a.attname::pg_catalog.text OPERATOR(pg_catalog.=) ANY (k.columns))
-                 ORDER BY k.is_other, pg_catalog.cardinality(k.columns), k.columns LIMIT 1)",
+                 WHERE NOT EXISTS (SELECT FROM pg_attribute AS a
+                                   WHERE a.attrelid = $1 AND NOT a.attnotnull
+                                     AND a.attname::text = ANY (k.columns))
+                 ORDER BY k.is_other, cardinality(k.columns), k.columns LIMIT 1)",
         &[rel.into()],
     )
 }
@@ -74,9 +74,9 @@ pub fn watch_ordinary(schema: &str, rel: pg_sys::Oid) -> Result<(), Report> {
     watching_function(schema).iter().try_for_each(|sql| Spi::run(sql))?;
     let changes = find_relation(schema, &name_of_changes(TableId(0)))?;
     let arguments = [vec![rel.to_u32(), changes.to_u32()], noted_columns(rel, changes)?].concat();
-    let all = queries::look_up::<String>(
-        "SELECT pg_catalog.string_agg(pg_catalog.quote_ident(attname), ', ') FROM pg_catalog.pg_attribute
-         WHERE attrelid OPERATOR(pg_catalog.=) $1 AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped",
+    let all = queries::look_up_pinned::<String>(
+        "SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
+         WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped",
         &[rel.into()],
     )?;
     Unwatched { name: qualified_name(rel), arguments }.watch(schema, &all.unwrap_or_default())
@@ -120,11 +120,10 @@ fn unwatched_of(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<Unwatche
 
 /// The columns of the table of changes, by their numbers in `table`.
 fn noted_columns(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<u32>, Report> {
-    let columns = Spi::get_one_with_args::<Vec<i32>>(
-        "SELECT pg_catalog.array_agg(t.attnum::pg_catalog.int4 ORDER BY c.attnum)
-         FROM pg_catalog.pg_attribute AS c JOIN pg_catalog.pg_attribute AS t ON t.attname OPERATOR(pg_catalog.=) c.attname
-         WHERE c.attrelid OPERATOR(pg_catalog.=) $1 AND c.attnum OPERATOR(pg_catalog.>) 0::pg_catalog.int2
-           AND t.attrelid OPERATOR(pg_catalog.=) $2",
+    let columns = pg::query::get_one::<Vec<i32>>(
+        "SELECT array_agg(t.attnum::int4 ORDER BY c.attnum)
+         FROM pg_attribute AS c JOIN pg_attribute AS t ON t.attname = c.attname
+         WHERE c.attrelid = $1 AND c.attnum > 0::int2 AND t.attrelid = $2",
         &[changes.into(), table.into()],
     )?;
     Ok(columns.unwrap_or_default().into_iter().map(i32::cast_unsigned).collect())
@@ -138,14 +137,13 @@ struct Leaf {
 }
 
 fn leaves_here(table: pg_sys::Oid) -> Result<Vec<Leaf>, Report> {
-    let found = rows::select::<(pg_sys::Oid, String, bool)>(
-        "SELECT c.oid, c.relname::pg_catalog.text,
-                    EXISTS (SELECT FROM pg_catalog.pg_trigger AS g
-                            WHERE g.tgrelid OPERATOR(pg_catalog.=) c.oid
-                              AND g.tgname OPERATOR(pg_catalog.=) 'shardman_changed')
-             FROM pg_catalog.pg_partition_tree($1) AS i
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) i.relid
-             WHERE c.relkind OPERATOR(pg_catalog.=) 'r' ORDER BY c.oid",
+    let found = pg::query::select::<(pg_sys::Oid, String, bool)>(
+        "SELECT c.oid, c.relname::text,
+                    EXISTS (SELECT FROM pg_trigger AS g
+                            WHERE g.tgrelid = c.oid AND g.tgname = 'shardman_changed')
+             FROM pg_partition_tree($1) AS i
+                  JOIN pg_class AS c ON c.oid = i.relid
+             WHERE c.relkind = 'r' ORDER BY c.oid",
         &[table.into()],
     )?;
     let leaves = found.into_iter().filter_map(|(rel, name, is_watched)| {

@@ -2,9 +2,8 @@
 //!
 //! Each change costs only one more row: no statement is planned, and no node is asked.
 
-use std::ffi::CString;
-
 use cluster::identifier::quote_identifier;
+use pg::query::{Access, Query};
 use pg::relation::qualified_name;
 use pg::strings::text_of;
 use pg::{Report, compat, syscache};
@@ -98,41 +97,10 @@ fn record_all_rows(
 ) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     let (changes, partition) = (qualified_name(changes), qualified_name(partition));
-    run_with_latest_snapshot(&format!("INSERT INTO {changes} SELECT {columns} FROM {partition}"))
-}
-
-/// Runs an INSERT with the latest snapshot, since TRUNCATE also removes rows that the transaction's does not see. No
-/// row can come later, because the partition is locked.
-#[allow(unsafe_code)]
-fn run_with_latest_snapshot(statement: &str) -> Result<(), Report> {
-    let failed = || {
-        let message = "could not write down which rows are truncated";
-        Report::internal(message)
-    };
-    let statement = CString::new(statement).map_err(|_| failed())?;
-    // SAFETY: the calls follow the order that SPI requires; an error on the way unwinds, and the transaction's end
-    // cleans SPI up.
-    unsafe {
-        if pg_sys::SPI_connect() != pg_sys::SPI_OK_CONNECT as i32 {
-            return Err(failed());
-        }
-        let plan = pg_sys::SPI_prepare(statement.as_ptr(), 0, std::ptr::null_mut());
-        if plan.is_null() {
-            return Err(failed());
-        }
-        let done = pg_sys::SPI_execute_snapshot(
-            plan,
-            std::ptr::null_mut(),
-            std::ptr::null(),
-            pg_sys::GetLatestSnapshot(),
-            std::ptr::null_mut(),
-            false,
-            true,
-            0,
-        );
-        pg_sys::SPI_finish();
-        if done == pg_sys::SPI_OK_INSERT as i32 { Ok(()) } else { Err(failed()) }
-    }
+    let insert = format!("INSERT INTO {changes} SELECT {columns} FROM {partition}");
+    // TRUNCATE also removes rows that the transaction's snapshot does not see. No row can come later, because the
+    // partition is locked.
+    Query::Uncached(&insert).run(Access::Latest, &[], |_| Ok(()))
 }
 
 /// The values of some columns, each with whether it is null.

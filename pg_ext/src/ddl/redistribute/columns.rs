@@ -1,4 +1,4 @@
-//! The types of columns that tell rows apart.
+//! The types of columns that identify rows.
 
 use pg::Report;
 use pgrx::prelude::*;
@@ -21,7 +21,7 @@ pub fn is_composite(rel: pg_sys::Oid, column: &str) -> bool {
     unsafe { pg_sys::type_is_rowtype(column_type(rel, column)) }
 }
 
-/// The operator that tells whether two values of a column are the same, as SQL.
+/// The operator that tests whether two values of a column are the same, as SQL.
 pub fn equality_of(rel: pg_sys::Oid, column: &str) -> Result<String, Report> {
     unique::equality_of(column_type(rel, column))
 }

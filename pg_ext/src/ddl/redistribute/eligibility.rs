@@ -59,9 +59,9 @@ pub fn is_for_a_job(rel: pg_sys::Oid) -> Result<bool, Report> {
     if !is_called_by_client() || !is_upgraded() || check_session().is_err() {
         return Ok(false);
     }
-    let is_large = queries::look_up::<bool>(
-        "SELECT pg_catalog.pg_table_size(oid) OPERATOR(pg_catalog.>=) $2 FROM pg_catalog.pg_class
-         WHERE oid OPERATOR(pg_catalog.=) $1 AND relkind OPERATOR(pg_catalog.=) 'r' AND relpersistence OPERATOR(pg_catalog.=) 'p'",
+    let is_large = queries::look_up_pinned::<bool>(
+        "SELECT pg_table_size(oid) >= $2 FROM pg_class
+         WHERE oid = $1 AND relkind = 'r' AND relpersistence = 'p'",
         &[rel.into(), LARGE.into()],
     )?;
     let registry = registry()?;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use pg::{Report, rows, transaction};
+use pg::{Report, transaction};
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
@@ -49,14 +49,14 @@ impl ForeignKey {
 /// The valid foreign keys from and to `rels`.
 pub fn valid(rels: Vec<pg_sys::Oid>) -> Result<Vec<ForeignKey>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let keys = rows::select::<(String, String)>(
-        "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname), pg_catalog.quote_ident(k.conname)
-             FROM pg_catalog.pg_constraint AS k
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.conrelid
-                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-             WHERE k.contype OPERATOR(pg_catalog.=) 'f' AND k.convalidated
-               AND (k.conrelid OPERATOR(pg_catalog.=) ANY ($1) OR k.confrelid OPERATOR(pg_catalog.=) ANY ($1))
-               AND k.conrelid OPERATOR(pg_catalog.=) ANY (SELECT rel FROM shardman.sharded_table UNION ALL SELECT pg_catalog.unnest($1))",
+    let keys = pg::query::select::<(String, String)>(
+        "SELECT format('%I.%I', n.nspname, c.relname), quote_ident(k.conname)
+             FROM pg_constraint AS k
+                  JOIN pg_class AS c ON c.oid = k.conrelid
+                  JOIN pg_namespace AS n ON n.oid = c.relnamespace
+             WHERE k.contype = 'f' AND k.convalidated
+               AND (k.conrelid = ANY ($1) OR k.confrelid = ANY ($1))
+               AND k.conrelid = ANY (SELECT rel FROM shardman.sharded_table UNION ALL SELECT unnest($1))",
         &[rels.into()],
     )?;
     Ok(keys.into_iter().map(|(table, name)| ForeignKey { table, name }).collect())

@@ -125,20 +125,19 @@ pub fn options<'a>(
 /// The names of a table's sequences on which more depends than the default of their own column. That
 /// default is repeated in partitions and their copies.
 fn shared_sequences(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
-    let names = queries::look_up::<Vec<String>>(
+    let names = queries::look_up_pinned::<Vec<String>>(
         "SELECT ARRAY(
-             SELECT DISTINCT s.relname::pg_catalog.text
+             SELECT DISTINCT s.relname::text
              FROM shardman.owned_sequences($1) AS o(id)
-                  JOIN pg_catalog.pg_class AS s ON s.oid OPERATOR(pg_catalog.=) o.id
-                  JOIN pg_catalog.pg_depend AS own ON own.objid OPERATOR(pg_catalog.=) s.oid
-                       AND own.classid OPERATOR(pg_catalog.=) s.tableoid AND own.refobjsubid OPERATOR(pg_catalog.>) 0
-                  JOIN pg_catalog.pg_depend AS d ON d.refobjid OPERATOR(pg_catalog.=) s.oid
-                       AND d.refclassid OPERATOR(pg_catalog.=) s.tableoid
+                  JOIN pg_class AS s ON s.oid = o.id
+                  JOIN pg_depend AS own ON own.objid = s.oid
+                       AND own.classid = s.tableoid AND own.refobjsubid > 0
+                  JOIN pg_depend AS d ON d.refobjid = s.oid AND d.refclassid = s.tableoid
              WHERE NOT EXISTS (
-                 SELECT FROM pg_catalog.pg_attrdef AS a JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) a.adrelid
-                 WHERE d.classid OPERATOR(pg_catalog.=) a.tableoid AND d.objid OPERATOR(pg_catalog.=) a.oid
-                   AND (c.oid OPERATOR(pg_catalog.=) $1 AND a.adnum OPERATOR(pg_catalog.=) own.refobjsubid
-                        OR c.relnamespace::pg_catalog.regnamespace::pg_catalog.text OPERATOR(pg_catalog.=) ANY ($2))))",
+                 SELECT FROM pg_attrdef AS a JOIN pg_class AS c ON c.oid = a.adrelid
+                 WHERE d.classid = a.tableoid AND d.objid = a.oid
+                   AND (c.oid = $1 AND a.adnum = own.refobjsubid
+                        OR c.relnamespace::regnamespace::text = ANY ($2))))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA].into()],
     )?;
     Ok(names.into_iter().flatten().collect())

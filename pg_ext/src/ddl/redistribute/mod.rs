@@ -1,7 +1,7 @@
 //! Rebuilds tables with another distribution: `shardman.redistribute_table()` and related functions.
 //!
 //! All is done by ordinary statements: `cluster::redistribution` has them. A job makes the new table while
-//! the present one is used (`online`). Within a transaction block, and where nothing tells rows apart, the
+//! the present one is used (`online`). Within a transaction block, and where no key identifies rows, the
 //! user's transaction does it and keeps others from writing.
 
 mod capture;
@@ -23,7 +23,7 @@ use pgrx::prelude::*;
 
 use super::common::conversion::check_session;
 use super::common::dependents;
-use crate::catalog::{ActingAs, queries, registry, replica_levels};
+use crate::catalog::{ActingAs, registry, replica_levels};
 use crate::ha::replicas;
 use crate::jobs;
 use crate::node::identity::my_identity;
@@ -96,12 +96,8 @@ fn redistribute(
 
 /// Resolves a table's name under the user's search path, and returns it qualified.
 fn qualified(name: &str) -> Result<String, Report> {
-    let found = queries::look_up::<pg_sys::Oid>(
-        "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
-        &[name.into()],
-    )?;
     // PostgreSQL says what is wrong.
-    Ok(found.map_or_else(|| name.to_owned(), qualified_name))
+    Ok(rebuild::relation_named(name)?.map_or_else(|| name.to_owned(), qualified_name))
 }
 
 /// `shardman.undistribute_table(regclass)`.

@@ -177,10 +177,7 @@ impl<'a> Online<'a> {
     /// that the active nodes can hold.
     pub fn missing_replicas(&self, is_cut_over: bool) -> Result<u64, Report> {
         let registry = registry()?;
-        let named = queries::look_up::<pg_sys::Oid>(
-            "SELECT pg_catalog.to_regclass($1)::pg_catalog.oid",
-            &[self.wanted.relation.as_str().into()],
-        )?;
+        let named = super::rebuild::relation_named(&self.wanted.relation)?;
         let is_new = |table: &&ShardedTable| match is_cut_over {
             true => Some(table.rel) == named,
             false => self.is_in_schema(table.rel) && changes_in(table).is_none(),
@@ -222,12 +219,12 @@ impl<'a> Online<'a> {
             let _acting = ActingAs::client(tables.owner);
             tables.lock_all_out()?;
         }
-        let made = Spi::get_one_with_args::<Vec<String>>(
-            "SELECT pg_catalog.array_agg(pg_catalog.format('%I.%I', n.nspname, c.relname))
+        let made = pg::query::get_one::<Vec<String>>(
+            "SELECT array_agg(format('%I.%I', n.nspname, c.relname))
              FROM (SELECT rel FROM shardman.sharded_table UNION ALL SELECT rel FROM shardman.replicated_table) AS t
-                  JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.rel
-                  JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
-             WHERE n.nspname OPERATOR(pg_catalog.=) $1::pg_catalog.name",
+                  JOIN pg_class AS c ON c.oid = t.rel
+                  JOIN pg_namespace AS n ON n.oid = c.relnamespace
+             WHERE n.nspname = $1::name",
             &[self.schema.as_str().into()],
         )?;
         if let Some(made) = made {
@@ -286,14 +283,14 @@ impl<'a> Online<'a> {
             // Also of the new ones: a node fills those that it has at the time.
             return Ok(serde_json::json!(self.placements()?).to_string());
         };
-        let versions = queries::look_up::<String>(
-            "SELECT pg_catalog.string_agg(v.xmin::pg_catalog.text, ' ' ORDER BY v.xmin::pg_catalog.text) FROM (
-                 SELECT xmin, attrelid FROM pg_catalog.pg_attribute UNION ALL SELECT xmin, indrelid FROM pg_catalog.pg_index
-                 UNION ALL SELECT xmin, conrelid FROM pg_catalog.pg_constraint
-                 UNION ALL SELECT xmin, tgrelid FROM pg_catalog.pg_trigger
-                 UNION ALL SELECT xmin, inhrelid FROM pg_catalog.pg_inherits
-                 UNION ALL SELECT xmin, oid FROM pg_catalog.pg_class WHERE relforcerowsecurity) AS v(xmin, rel)
-             WHERE v.rel OPERATOR(pg_catalog.=) $1",
+        let versions = queries::look_up_pinned::<String>(
+            "SELECT string_agg(v.xmin::text, ' ' ORDER BY v.xmin::text) FROM (
+                 SELECT xmin, attrelid FROM pg_attribute UNION ALL SELECT xmin, indrelid FROM pg_index
+                 UNION ALL SELECT xmin, conrelid FROM pg_constraint
+                 UNION ALL SELECT xmin, tgrelid FROM pg_trigger
+                 UNION ALL SELECT xmin, inhrelid FROM pg_inherits
+                 UNION ALL SELECT xmin, oid FROM pg_class WHERE relforcerowsecurity) AS v(xmin, rel)
+             WHERE v.rel = $1",
             &[pg_sys::Oid::from(rel).into()],
         )?;
         Ok(versions.unwrap_or_default())

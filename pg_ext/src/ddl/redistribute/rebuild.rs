@@ -49,6 +49,9 @@ impl<'a> Rebuild<'a> {
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
                 format!("table {} was dropped meanwhile", wanted.relation),
+            )
+            .detail(
+                "Another session has dropped or replaced the table since the statement began.",
             ));
         };
         for rel in tables.rels.iter().copied() {
@@ -231,8 +234,7 @@ impl<'a> Rebuild<'a> {
     /// owner. If there are `others`, foreign keys are left to be validated.
     pub fn replace_tables(&self, made: &[RebuildPlan], others: &[String]) -> Result<(), Report> {
         let each = |statements: fn(&RebuildPlan) -> &Vec<String>| {
-            let all = made.iter().flat_map(statements);
-            all.into_iter().try_for_each(|sql| run(sql))
+            made.iter().flat_map(statements).try_for_each(|sql| run(sql))
         };
         dependents::refuse_dependents(self.rels.clone(), true)?;
         dependents::refuse_on_other_nodes(&self.rels)?;
@@ -304,13 +306,15 @@ pub fn definition(rel: pg_sys::Oid) -> Result<TableDefinition, Report> {
 
 /// A table's owner, read without a lock: the session may wait for a job that needs the table.
 fn owner_of(rel: pg_sys::Oid) -> Result<Option<pg_sys::Oid>, Report> {
-    queries::look_up::<pg_sys::Oid>(
-        "SELECT relowner FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.=) $1",
-        &[rel.into()],
-    )
+    queries::look_up_pinned("SELECT relowner FROM pg_class WHERE oid = $1", &[rel.into()])
 }
 
 /// Runs a generated statement through the same checks as a user's.
 pub fn run(statement: &str) -> Result<(), Report> {
     as_printed(|| Ok(Spi::run(statement)?))
+}
+
+/// The relation that a name finds under the current search path.
+pub fn relation_named(name: &str) -> Result<Option<pg_sys::Oid>, Report> {
+    queries::look_up("SELECT pg_catalog.to_regclass($1)::pg_catalog.oid", &[name.into()])
 }

@@ -35,7 +35,8 @@ pub unsafe fn check_alter(
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             match (*command).subtype {
                 Alter::AT_SetUnLogged => {
-                    return Err(refused_for_replicated("make a replicated table unlogged"));
+                    return Err(refused_for_replicated("make a replicated table unlogged")
+                        .detail("A crash would empty the copy on one node only."));
                 }
                 Alter::AT_SetTableSpace => {
                     let name = text_of((*command).name);
@@ -50,7 +51,8 @@ pub unsafe fn check_alter(
                 Alter::AT_AddInherit | Alter::AT_DropInherit | Alter::AT_AddOf => {
                     return Err(refused_for_replicated(
                         "change the inheritance of a replicated table",
-                    ));
+                    )
+                    .detail("The parent table or type may differ between the nodes."));
                 }
                 Alter::AT_AttachPartition
                     if (*statement).objtype == pg_sys::ObjectType::OBJECT_TABLE =>
@@ -225,8 +227,7 @@ pub fn check_if_referenced(rel: pg_sys::Oid) -> Result<(), Report> {
 pub fn is_referenced(rel: pg_sys::Oid) -> Result<bool, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = query::get_one::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_constraint
-                        WHERE confrelid = $1 AND contype = 'f')",
+        "SELECT EXISTS (SELECT FROM pg_constraint WHERE confrelid = $1 AND contype = 'f')",
         &[rel.into()],
     )?;
     found.required("the check for foreign keys")

@@ -1,21 +1,20 @@
 //! Turning a local table into a replicated one, and back.
 
-use cluster::TokenId;
 use cluster::ddl::NodeCommand;
 use cluster::identifier::quote_identifier;
 use cluster::jobs::Goal;
-use cluster::row_log::{RowLogId, TableLog};
+use cluster::row_log::RowLogId;
 use cluster::sharding::SequenceDefinition;
 use pg::relation::{check_owner, printed_name, qualified_name};
 use pg::{OrRaise, Report, locks, query};
 use pgrx::prelude::*;
 
-use super::create::{all_nodes_present, check_partitions, make_elsewhere};
+use super::create::{all_nodes_present, check_partitions, make_elsewhere, register_new};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{
-    ActingAs, ReplicatedTable, future_definition_of_sequence, next_table_id, owned_sequences,
-    queries, register_sequence, registry, unregister_table,
+    ActingAs, ReplicatedTable, future_definition_of_sequence, owned_sequences, queries,
+    register_sequence, registry, unregister_table,
 };
 use crate::ddl::common::dependents::{self, refuse_on_other_nodes};
 use crate::ddl::redistribute::try_online;
@@ -25,7 +24,7 @@ use crate::node::identity;
 use crate::schema_change::{self, cutover_record, lock_ddl, send};
 use crate::tables::replicated::partitions::{ancestors, is_partitioned, with_partitions};
 use crate::tables::replicated::ship::{Outgoing, all_rows};
-use crate::tables::replicated::{Key, lock_table, overlap, own_triggers, register};
+use crate::tables::replicated::{Key, lock_table, overlap, own_triggers};
 use crate::tables::row_log::{self, id_of};
 
 #[pg_extern(sql = false)]
@@ -90,12 +89,8 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
         dependents::refuse_subscribed(rel)?;
         // The other copies are to have the same owner.
         let _acting = ActingAs::user((*(*relation).rd_rel).relowner);
-        let shape = TokenId::default();
-        let table = ReplicatedTable { table_id: next_table_id()?, rel, log, shape };
-        register(table.table_id, rel, log.map(|log| TableLog { log, shape }))?;
+        let table = register_new(rel, log)?;
         if log.is_some() {
-            row_log::check_table(rel)?;
-            row_log::record_creation(table.table_id);
             all_nodes_present("replicate a table with rows")?;
         }
         share_sequences(rel)?;
@@ -158,8 +153,7 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
             .hint("Replace the rule by a trigger."));
     }
     let disabled = queries::look_up_pinned::<pg_sys::Oid>(
-        "SELECT oid FROM pg_trigger
-         WHERE tgrelid = $1 AND tgisinternal AND tgenabled <> 'O'",
+        "SELECT oid FROM pg_trigger WHERE tgrelid = $1 AND tgisinternal AND tgenabled <> 'O'",
         &[rel.into()],
     )?;
     if disabled.is_some() {
@@ -171,8 +165,7 @@ unsafe fn check_kind(relation: pg_sys::Relation) -> Result<(), Report> {
     let inherits = {
         let _acting = ActingAs::owner_of_the_catalogs();
         query::get_one::<bool>(
-            "SELECT EXISTS (SELECT FROM pg_inherits
-                            WHERE inhrelid = $1 OR inhparent = $1)",
+            "SELECT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = $1 OR inhparent = $1)",
             &[rel.into()],
         )? == Some(true)
     };
@@ -237,13 +230,11 @@ fn refuse_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let found = query::get_one::<Vec<pg_sys::Oid>>(
         "SELECT array_agg(conrelid) FROM pg_constraint
-         WHERE confrelid = $1 AND contype = 'f'
-           AND conrelid <> confrelid",
+         WHERE confrelid = $1 AND contype = 'f' AND conrelid <> confrelid",
         &[rel.into()],
     )?;
     let registry = registry()?;
-    let managed = found.unwrap_or_default().into_iter();
-    match managed.into_iter().find(|other| registry.managed_id(*other).is_some()) {
+    match found.into_iter().flatten().find(|other| registry.managed_id(*other).is_some()) {
         None => Ok(()),
         Some(other) => Err(Report::new(
             PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
@@ -258,8 +249,7 @@ fn refuse_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
 fn refuse_references(rel: pg_sys::Oid) -> Result<(), Report> {
     let referenced = queries::look_up_pinned::<pg_sys::Oid>(
         "SELECT confrelid FROM pg_constraint
-         WHERE conrelid = $1 AND contype = 'f'
-           AND conrelid <> confrelid",
+         WHERE conrelid = $1 AND contype = 'f' AND conrelid <> confrelid",
         &[rel.into()],
     )?;
     let Some(referenced) = referenced.map(printed_name) else { return Ok(()) };

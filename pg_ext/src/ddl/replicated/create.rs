@@ -1,7 +1,5 @@
 //! Making a table a replicated one.
 
-use std::ffi::CString;
-
 use cluster::TokenId;
 use cluster::ddl::{NodeCommand, TableLock};
 use cluster::row_log::{RowLogId, TableLog};
@@ -12,6 +10,7 @@ use pgrx::prelude::*;
 use super::alter::check_result;
 use crate::catalog::{ReplicatedTable, definition_of_replicated, next_table_id};
 use crate::ddl::common::options::without_shardman_options;
+use crate::ddl::common::parse_tree::NewRelation;
 use crate::ddl::common::partition_key;
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::common::table_kind::REPLICATED;
@@ -22,17 +21,10 @@ use crate::ddl::tablespace::common_tablespace_of;
 use crate::node::identity;
 use crate::node::serving::needs_upgrade;
 use crate::schema_change::table_locks::lock_on_all_nodes;
-use crate::schema_change::{self, lock_ddl, send};
+use crate::schema_change::{self, send};
 use crate::tables::replicated::partitions::{has_default, parent_in};
 use crate::tables::replicated::{before_change, register};
 use crate::tables::row_log;
-
-/// A table that PostgreSQL has just created from `WITH (replicated)`.
-pub struct CreatedReplicated {
-    namespace: pg_sys::Oid,
-    name: CString,
-    log: Option<RowLogId>,
-}
 
 /// Looks at a CREATE TABLE that asks for a replicated table.
 ///
@@ -53,25 +45,15 @@ pub unsafe fn before_create(
         REPLICATED.check(statement, parent.is_some())?;
         refuse_reference_from_outside(statement.cast())?;
         identity::my_identity()?;
-        let mut existing = pg_sys::InvalidOid;
-        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
-            (*statement).relation,
-            pg_sys::NoLock as i32,
-            &mut existing,
-        );
-        if pg_sys::isAnyTempNamespace(namespace) {
+        let new = NewRelation::resolve((*statement).relation);
+        if new.is_temporary {
             return Err(REPLICATED.not_permanent("a temporary"));
         }
         let copy: *mut pg_sys::PlannedStmt = pg_sys::copyObjectImpl(pstmt.cast()).cast();
         let create: *mut pg_sys::CreateStmt = (*copy).utilityStmt.cast();
         (*create).options = without_shardman_options((*create).options);
-        if existing == pg_sys::InvalidOid {
-            lock_ddl()?;
-            // Another transaction may have taken the name meanwhile.
-            existing = pg_sys::get_relname_relid((*(*statement).relation).relname, namespace);
-        }
-        if existing != pg_sys::InvalidOid {
-            // PostgreSQL says so: an error, or a notice under IF NOT EXISTS.
+        if !new.claim()? {
+            // PostgreSQL reports the existing table by an error, or a notice under IF NOT EXISTS.
             return Ok(Step::Run { statement: copy, finish: None });
         }
         let log = log.map(row_log::id_of).transpose()?;
@@ -85,38 +67,29 @@ pub unsafe fn before_create(
         if log.is_some() {
             fence_referenced(statement.cast())?;
         }
-        let name = std::ffi::CStr::from_ptr((*(*statement).relation).relname).to_owned();
-        let created = CreatedReplicated { namespace, name, log };
-        Ok(Step::Run {
-            statement: copy,
-            finish: Some(Finish::everywhere(move || created.finish())),
-        })
+        let finish = Finish::everywhere(move || {
+            let table = register_new(new.created(), log)?;
+            register_owned_sequences(table.rel)?;
+            share_used_sequences(table.rel)?;
+            make_elsewhere(table)
+        });
+        Ok(Step::Run { statement: copy, finish: Some(finish) })
     }
 }
 
-impl CreatedReplicated {
-    /// Registers the table and creates it on all other nodes. The caller holds the DDL lock.
-    #[allow(unsafe_code)]
-    pub fn finish(&self) -> Result<(), Report> {
-        // SAFETY: makes the table visible; a syscache lookup by name.
-        let rel = unsafe {
-            pg_sys::CommandCounterIncrement();
-            pg_sys::get_relname_relid(self.name.as_ptr(), self.namespace)
-        };
-        let shape = TokenId::default();
-        let table = ReplicatedTable { table_id: next_table_id()?, rel, log: self.log, shape };
-        register(table.table_id, rel, self.log.map(|log| TableLog { log, shape }))?;
-        if self.log.is_some() {
-            row_log::check_table(rel)?;
-            row_log::record_creation(table.table_id);
-        }
-        register_owned_sequences(rel)?;
-        share_used_sequences(rel)?;
-        make_elsewhere(table)
+/// Registers a table of this node as a replicated one. The caller holds the DDL lock.
+pub fn register_new(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<ReplicatedTable, Report> {
+    let shape = TokenId::default();
+    let table = ReplicatedTable { table_id: next_table_id()?, rel, log, shape };
+    register(table.table_id, rel, log.map(|log| TableLog { log, shape }))?;
+    if log.is_some() {
+        row_log::check_table(rel)?;
+        row_log::record_creation(table.table_id);
     }
+    Ok(table)
 }
 
-/// How another node makes its copy. A tablespace of this server alone is no part of it.
+/// The definition from which another node makes its copy. A tablespace of this server alone is no part of it.
 pub fn definition_for_others(table: ReplicatedTable) -> Result<TableDefinition, Report> {
     let tablespace = common_tablespace_of(table.rel)?;
     Ok(TableDefinition { tablespace, ..definition_of_replicated(table)? })

@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{ActingAs, find_catalog, queries, registry};
 use crate::ddl::common::options::read_options;
+use crate::ddl::common::recheck::is_managed;
 use crate::ddl::common::step::Step;
 use crate::ddl::common::target::relations_of;
 
@@ -25,7 +26,8 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Re
     // SAFETY: `pstmt` holds the statement that is about to run; each arm casts to the struct that the tag names.
     unsafe {
         let statement = (*pstmt).utilityStmt;
-        let (about, must_be_leaf) = match (*statement).type_ {
+        let must_be_leaf = (*statement).type_ == NodeTag::T_CopyStmt;
+        let about = match (*statement).type_ {
             NodeTag::T_CreateForeignTableStmt => {
                 let create: *mut pg_sys::CreateForeignTableStmt = statement.cast();
                 let schema = text_of((*(*create).base.relation).schemaname);
@@ -42,36 +44,23 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Option<Step>, Re
             NodeTag::T_AlterTableStmt if postpone_foreign_key(statement.cast())? => {
                 return Ok(Some(Step::Done));
             }
-            NodeTag::T_AlterTableStmt => {
-                ((*statement.cast::<pg_sys::AlterTableStmt>()).relation, false)
-            }
-            NodeTag::T_IndexStmt => ((*statement.cast::<pg_sys::IndexStmt>()).relation, false),
-            NodeTag::T_AlterSeqStmt => {
-                ((*statement.cast::<pg_sys::AlterSeqStmt>()).sequence, false)
-            }
-            NodeTag::T_CreateTrigStmt => {
-                ((*statement.cast::<pg_sys::CreateTrigStmt>()).relation, false)
-            }
-            NodeTag::T_CreatePolicyStmt => {
-                ((*statement.cast::<pg_sys::CreatePolicyStmt>()).table, false)
-            }
-            NodeTag::T_CopyStmt => ((*statement.cast::<pg_sys::CopyStmt>()).relation, true),
+            NodeTag::T_AlterTableStmt => (*statement.cast::<pg_sys::AlterTableStmt>()).relation,
+            NodeTag::T_IndexStmt => (*statement.cast::<pg_sys::IndexStmt>()).relation,
+            NodeTag::T_AlterSeqStmt => (*statement.cast::<pg_sys::AlterSeqStmt>()).sequence,
+            NodeTag::T_CreateTrigStmt => (*statement.cast::<pg_sys::CreateTrigStmt>()).relation,
+            NodeTag::T_CreatePolicyStmt => (*statement.cast::<pg_sys::CreatePolicyStmt>()).table,
+            NodeTag::T_CopyStmt => (*statement.cast::<pg_sys::CopyStmt>()).relation,
             NodeTag::T_GrantStmt | NodeTag::T_CommentStmt | NodeTag::T_CreateStatsStmt => {
                 let named = relations_of(statement)?;
                 let known = registry()?;
-                let is_local = |rel: &pg_sys::Oid| {
-                    known.managed_id(table_of_index(*rel)).is_none()
-                        && known.sequence(*rel).is_none()
-                };
-                let is_ours = !named.is_empty() && named.iter().all(is_local);
+                let is_ours =
+                    !named.is_empty() && named.iter().all(|rel| !is_managed(&known, *rel));
                 return Ok(is_ours.then_some(Step::Pass));
             }
             _ => return Ok(None),
         };
         let Some(rel) = relation_of(about) else { return Ok(None) };
-        let known = registry()?;
-        let is_known =
-            known.managed_id(table_of_index(rel)).is_some() || known.sequence(rel).is_some();
+        let is_known = is_managed(&*registry()?, rel);
         if is_known || (must_be_leaf && !is_leaf_schema(rel)) || is_attached(rel)? {
             return Ok(None);
         }
@@ -149,8 +138,7 @@ fn awaits_repair(rel: pg_sys::Oid) -> Result<bool, Report> {
              SELECT FROM pg_partitioned_table AS p
                   JOIN pg_inherits AS i ON i.inhparent = p.partrelid
                   JOIN pg_class AS c ON c.oid = i.inhrelid
-             WHERE p.partrelid = $1
-               AND p.partstrat = 'h'
+             WHERE p.partrelid = $1 AND p.partstrat = 'h'
                AND c.relnamespace = ANY ($2::regnamespace[]))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;
@@ -166,8 +154,7 @@ fn is_attached(rel: pg_sys::Oid) -> Result<bool, Report> {
     let parent = {
         let _acting = ActingAs::owner_of_the_catalogs();
         query::get_one::<pg_sys::Oid>(
-            "SELECT max(inhparent) FROM pg_inherits
-             WHERE inhrelid = $1",
+            "SELECT max(inhparent) FROM pg_inherits WHERE inhrelid = $1",
             &[table.into()],
         )?
     };

@@ -5,8 +5,6 @@
 //! parents with remote partitions, row triggers that those partitions lack, the parents' foreign keys, which exist only
 //! to be shown, and the planner support functions of `nextval` and the advisory locks.
 
-use std::cell::Cell;
-
 use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
 use pg::lists::cells;
 use pg::relation::{relation_of, table_of_index};
@@ -16,6 +14,7 @@ use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
+use crate::ddl::common::parse_tree::strings_of;
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::foreign_keys;
 use crate::partitions::hide::Hidden;
@@ -31,21 +30,6 @@ const SUPPORT: &str = "
     WHERE proname OPERATOR(pg_catalog.~) '^pg_(try_)?advisory_'
       AND pronamespace OPERATOR(pg_catalog.=) 'pg_catalog'::pg_catalog.regnamespace
       AND pg_catalog.to_regprocedure('shardman.advisory_support(internal)') IS NOT NULL";
-
-/// The work that follows one of pg_dump's statements.
-pub enum Restored {
-    /// A part of a sharded table, over which its leaves were hidden.
-    Part(Cell<Option<Hidden>>),
-    /// A foreign key of a sharded table, or of one of its leaves.
-    ForeignKey {
-        /// The table.
-        rel: pg_sys::Oid,
-        /// The hidden leaves of both tables, if `rel` is a parent.
-        hidden: Cell<Option<(Hidden, Hidden)>>,
-    },
-    /// A planner support function.
-    Support,
-}
 
 /// Decides how one of pg_dump's statements runs.
 ///
@@ -90,11 +74,10 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
             }
             NodeTag::T_CreateFunctionStmt => {
                 let create: *mut pg_sys::CreateFunctionStmt = statement.cast();
-                let names = cells::<pg_sys::String>((*create).funcname);
-                let name: Vec<_> = names.map(|part| text_of((*part).sval)).collect();
+                let name = strings_of((*create).funcname);
                 let is_support = name.first().is_some_and(|schema| schema == "shardman")
                     && name.last().is_some_and(|name| name.ends_with("_support"));
-                return Ok(if is_support { finish_with(Restored::Support) } else { Step::Pass });
+                return Ok(if is_support { finish_with(install_support) } else { Step::Pass });
             }
             _ => return Ok(Step::Pass),
         };
@@ -108,7 +91,14 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
                 }
                 _ => None,
             };
-            return Ok(finish_with(Restored::ForeignKey { rel, hidden: Cell::new(hidden) }));
+            return Ok(finish_with(move || {
+                if let Some((own, referenced)) = &hidden {
+                    own.show()?;
+                    referenced.show()?;
+                    foreign_keys::drop_parent_triggers(rel)?;
+                }
+                foreign_keys::link_leaf_keys(rel)
+            }));
         }
         // Attaching the last index of a range validates the indexes above it.
         let root = "SELECT pg_partition_root($1)::oid";
@@ -116,32 +106,8 @@ pub unsafe fn before(pstmt: *mut pg_sys::PlannedStmt) -> Result<Step, Report> {
         if !is_sharded(rel)? {
             return Ok(Step::Pass);
         }
-        Ok(finish_with(Restored::Part(Cell::new(Some(Hidden::hide(rel)?)))))
-    }
-}
-
-fn finish_with(restored: Restored) -> Step {
-    Step::run_then(Finish::local(move || restored.finish()))
-}
-
-impl Restored {
-    /// Restores what was hidden, and completes the object that the statement has created.
-    pub fn finish(&self) -> Result<(), Report> {
-        match self {
-            Restored::Part(hidden) => hidden.take().map_or(Ok(()), |hidden| hidden.show()),
-            Restored::ForeignKey { rel, hidden } => {
-                if let Some((own, referenced)) = hidden.take() {
-                    own.show()?;
-                    referenced.show()?;
-                    foreign_keys::drop_parent_triggers(*rel)?;
-                }
-                foreign_keys::link_leaf_keys(*rel)
-            }
-            Restored::Support => {
-                let _acting = ActingAs::owner_of_the_catalogs();
-                Ok(Spi::run(SUPPORT)?)
-            }
-        }
+        let hidden = Hidden::hide(rel)?;
+        Ok(finish_with(move || hidden.show()))
     }
 }
 
@@ -153,10 +119,17 @@ fn is_sharded(rel: pg_sys::Oid) -> Result<bool, Report> {
              SELECT FROM pg_inherits AS i
                   JOIN pg_class AS c ON c.oid = i.inhrelid
                   JOIN pg_namespace AS n ON n.oid = c.relnamespace
-             WHERE i.inhparent = $1
-               AND c.relkind = ANY ('{r,f,p}')
-               AND n.nspname = ANY ($2))",
+             WHERE i.inhparent = $1 AND c.relkind = ANY ('{r,f,p}') AND n.nspname = ANY ($2))",
         &[rel.into(), vec![LEAF_SCHEMA, REMOTE_SCHEMA].into()],
     )?;
     found.required("the result of EXISTS")
+}
+
+fn finish_with(work: impl Fn() -> Result<(), Report> + 'static) -> Step {
+    Step::run_then(Finish::local(work))
+}
+
+fn install_support() -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    Ok(Spi::run(SUPPORT)?)
 }

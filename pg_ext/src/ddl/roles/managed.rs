@@ -63,7 +63,10 @@ pub unsafe fn concerns_managed_role(statement: *mut pg_sys::Node) -> bool {
             NodeTag::T_CommentStmt => {
                 let comment: *mut pg_sys::CommentStmt = statement.cast();
                 (*comment).objtype == pg_sys::ObjectType::OBJECT_ROLE
-                    && is_managed_name((*(*comment).object.cast::<pg_sys::String>()).sval)
+                    && is_member(pg_sys::get_role_oid(
+                        (*(*comment).object.cast::<pg_sys::String>()).sval,
+                        true,
+                    ))
             }
             _ => false,
         }
@@ -160,12 +163,6 @@ fn is_member_or_group(role: pg_sys::Oid) -> bool {
         &[role.into()],
     );
     members.or_raise().into_iter().flatten().chain([role]).any(is_member)
-}
-
-/// SAFETY: null or a NUL-terminated name.
-unsafe fn is_managed_name(name: *const std::ffi::c_char) -> bool {
-    // SAFETY: `name` is a C string unless it is null, which is checked.
-    unsafe { !name.is_null() && is_member(pg_sys::get_role_oid(name, true)) }
 }
 
 /// Whether a role is a direct member of `global`. An indirect member may exist on one node only.

@@ -53,8 +53,7 @@ impl Password {
     pub fn hide(&self, statement: String) -> Result<String, Report> {
         let _acting = ActingAs::owner_of_the_catalogs();
         let verifier = query::get_one::<String>(
-            "SELECT rolpassword FROM pg_authid
-             WHERE rolname = $1::name",
+            "SELECT rolpassword FROM pg_authid WHERE rolname = $1::name",
             &[self.role.clone().into()],
         )?;
         let hidden = verifier.and_then(|v| replace_password(&statement, self.offset, &v));

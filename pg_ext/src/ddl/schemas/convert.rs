@@ -21,8 +21,7 @@ pub fn convert(schema: pg_sys::Oid) -> Result<(), Report> {
     let tables = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
         "SELECT ARRAY(
              SELECT c.oid FROM pg_class AS c
-             WHERE c.relnamespace = $1
-               AND c.relkind = ANY ('{r,p}')
+             WHERE c.relnamespace = $1 AND c.relkind = ANY ('{r,p}')
                AND NOT EXISTS (SELECT FROM shardman.sharded_table AS t WHERE t.rel = c.oid)
                AND NOT EXISTS (SELECT FROM shardman.replicated_table AS t WHERE t.rel = c.oid)
                AND NOT EXISTS (SELECT FROM pg_depend AS d

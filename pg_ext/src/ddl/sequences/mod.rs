@@ -13,6 +13,7 @@ use pg::relation::{self, qualified_name, relation_of};
 use pg::rows::Required;
 use pg::strings::text_of;
 use pg::{Report, locks, transaction};
+use pgrx::pg_sys::DependencyType::{DEPENDENCY_AUTO, DEPENDENCY_INTERNAL};
 use pgrx::prelude::*;
 
 use super::common::broadcast_state::is_broadcasting;
@@ -24,6 +25,7 @@ use crate::catalog::{
     self, definition_of_sequence, new_sequence_id, owned_sequences, register_new,
     register_sequence, registry, sequence_with_id,
 };
+use crate::ddl::common::parse_tree::NewRelation;
 use crate::node::session_kind::is_node_session;
 use crate::partitions::created_leaf::take_default_rights;
 use crate::schema_change::{lock_ddl, send};
@@ -33,18 +35,8 @@ use crate::{schema_change, settings};
 /// The largest default block size; a larger one was chosen by a user.
 const LARGEST_DEFAULT: u32 = 65_536;
 
-/// What becomes of a managed sequence when PostgreSQL's part is done.
-pub enum SequenceChange {
-    /// CREATE SEQUENCE has created the sequence.
-    Created {
-        /// The sequence's schema.
-        namespace: pg_sys::Oid,
-        /// The sequence's name.
-        name: std::ffi::CString,
-    },
-    /// The sequences restart, each at the given value, or continue with other parameters.
-    Rebuild(Vec<(pg_sys::Oid, NextValue)>),
-}
+/// Managed sequences that restart, or continue with other parameters, when PostgreSQL's part is done.
+pub struct SequenceChange(Vec<(pg_sys::Oid, NextValue)>);
 
 /// Registers the sequences of a table's columns that are new here. Returns
 /// whether there are any.
@@ -110,7 +102,8 @@ pub fn align(table: TableId, sequences: &[SequenceDefinition]) -> Result<(), Rep
             return Err(Report::new(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("column \"{wanted}\" has no sequence on this node"),
-            ));
+            )
+            .detail("The column has one on the node that the client is connected to."));
         };
         let name = quote_identifier(&definition.name);
         if qualified_name(*sequence) != definition.qualified_name() {
@@ -136,17 +129,9 @@ pub fn owner_of(sequence: pg_sys::Oid) -> Option<(pg_sys::Oid, i32)> {
     let (mut table, mut column) = (pg_sys::InvalidOid, 0);
     // SAFETY: the lookup takes any OID, and the output variables outlive it.
     unsafe {
-        let is_owned =
-            [pg_sys::DependencyType::DEPENDENCY_AUTO, pg_sys::DependencyType::DEPENDENCY_INTERNAL]
-                .iter()
-                .any(|kind| {
-                    pg_sys::sequenceIsOwned(
-                        sequence,
-                        *kind as std::ffi::c_char,
-                        &mut table,
-                        &mut column,
-                    )
-                });
+        let is_owned = [DEPENDENCY_AUTO, DEPENDENCY_INTERNAL]
+            .iter()
+            .any(|kind| pg_sys::sequenceIsOwned(sequence, *kind as _, &mut table, &mut column));
         is_owned.then_some((table, column))
     }
 }
@@ -181,12 +166,7 @@ pub fn owner_statement(sequence: &str, like: pg_sys::Oid) -> String {
 
 /// Registers a sequence that exists by its definition.
 pub fn register_definition(definition: &SequenceDefinition) -> Result<(), Report> {
-    let name = definition.qualified_name();
-    let rel = Spi::get_one_with_args::<pg_sys::Oid>(
-        "SELECT $1::pg_catalog.regclass::pg_catalog.oid",
-        &[name.into()],
-    )?;
-    let rel = rel.required("the sequence")?;
+    let rel = find_sequence(&definition.qualified_name())?;
     let SequenceDefinition { sequence_id, first, block_size, .. } = *definition;
     register_sequence(rel, sequence_id, first, block_size)
 }
@@ -224,18 +204,15 @@ pub unsafe fn before_create(
         {
             return Ok(Step::Pass);
         }
-        let mut existing = pg_sys::InvalidOid;
-        let namespace = pg_sys::RangeVarGetAndCheckCreationNamespace(
-            (*statement).sequence,
-            pg_sys::NoLock as i32,
-            &mut existing,
-        );
-        if existing != pg_sys::InvalidOid || pg_sys::isAnyTempNamespace(namespace) {
+        let new = NewRelation::resolve((*statement).sequence);
+        if new.was_taken || new.is_temporary {
             return Ok(Step::Pass);
         }
         lock_ddl()?;
-        let name = std::ffi::CStr::from_ptr((*(*statement).sequence).relname).to_owned();
-        Ok(changing(SequenceChange::Created { namespace, name }))
+        Ok(Step::run_then(Finish::everywhere(move || {
+            let rel = new.created();
+            register(rel)?.map_or(Ok(()), |definition| create_elsewhere(rel, definition))
+        })))
     }
 }
 
@@ -301,7 +278,7 @@ pub unsafe fn before_alter(
             return Ok(None);
         }
         let first = restart.unwrap_or(NextValue::Unused(bounds_of(sequence)?));
-        Ok(Some(SequenceChange::Rebuild(vec![(rel, first)])))
+        Ok(Some(SequenceChange(vec![(rel, first)])))
     }
 }
 
@@ -341,11 +318,7 @@ pub fn restart_of(sequences: &[pg_sys::Oid]) -> Result<Option<SequenceChange>, R
         return Ok(None);
     }
     lock_ddl()?;
-    Ok(Some(SequenceChange::Rebuild(sequences.iter().map(|it| (*it, NextValue::Start)).collect())))
-}
-
-fn changing(change: SequenceChange) -> Step {
-    Step::run_then(Finish::everywhere(move || change.finish()))
+    Ok(Some(SequenceChange(sequences.iter().map(|it| (*it, NextValue::Start)).collect())))
 }
 
 /// Whether a statement names a managed sequence.
@@ -365,22 +338,9 @@ pub unsafe fn names_managed_sequence(statement: *mut pg_sys::Node) -> Result<boo
 
 impl SequenceChange {
     /// Applies the change on all nodes. The DDL lock is held.
-    #[allow(unsafe_code)]
     pub fn finish(&self) -> Result<(), Report> {
         transaction::next_command();
-        match self {
-            SequenceChange::Created { namespace, name } => {
-                // SAFETY: `name` is a C string that outlives the lookup.
-                let rel = unsafe { pg_sys::get_relname_relid(name.as_ptr(), *namespace) };
-                match register(rel)? {
-                    Some(definition) => create_elsewhere(rel, definition),
-                    None => Ok(()),
-                }
-            }
-            SequenceChange::Rebuild(sequences) => {
-                sequences.iter().try_for_each(|(rel, first)| restart(*rel, *first, None))
-            }
-        }
+        self.0.iter().try_for_each(|(rel, first)| restart(*rel, *first, None))
     }
 }
 
@@ -443,4 +403,10 @@ fn not_managed(rel: pg_sys::Oid) -> Report {
     Report::not_supported(format!("sequence {name} cannot belong to a sharded table"))
         .detail("It exists on this node only.")
         .hint("Create it while shardman.broadcast_ddl is on.")
+}
+
+/// The sequence with a qualified name, which must exist.
+pub fn find_sequence(name: &str) -> Result<pg_sys::Oid, Report> {
+    let query = "SELECT $1::pg_catalog.regclass::pg_catalog.oid";
+    Spi::get_one_with_args(query, &[name.into()])?.required("the sequence")
 }

@@ -4,7 +4,7 @@
 use pg::lists::cells;
 use pg::relation::{self, is_temporary_relation, qualified_name, relation_of};
 use pg::strings::text_of;
-use pg::{Report, compat, locks, query, syscache};
+use pg::{Report, compat, locks, syscache};
 use pgrx::prelude::*;
 
 use super::{change_block_size, owner_of};
@@ -12,6 +12,7 @@ use crate::catalog::{ActingAs, future_definition_of_sequence, registry};
 use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::ddl::common::step::Step;
 use crate::node::session_kind::is_node_session;
+use crate::partitions::lookup::catalog_list;
 use crate::schema_change::lock_ddl;
 
 /// What a statement asks for.
@@ -117,22 +118,17 @@ fn block_size(size: i64) -> Result<u32, Report> {
 /// Makes the ordinary sequences in a table's defaults managed, except those that the user does not own or that belong
 /// to a table. The DDL lock is held.
 pub fn share_used_sequences(table: pg_sys::Oid) -> Result<(), Report> {
-    let used = {
-        let _acting = ActingAs::owner_of_the_catalogs();
-        query::get_one::<Vec<pg_sys::Oid>>(
-            "SELECT array_agg(DISTINCT s.seqrelid)
+    let used = catalog_list::<pg_sys::Oid>(
+        "SELECT array_agg(DISTINCT s.seqrelid)
              FROM pg_attrdef AS d
-                  JOIN pg_depend AS p
-                       ON p.classid = 'pg_attrdef'::regclass
-                      AND p.objid = d.oid
+                  JOIN pg_depend AS p ON p.classid = 'pg_attrdef'::regclass AND p.objid = d.oid
                       AND p.refclassid = 'pg_class'::regclass
                   JOIN pg_sequence AS s ON s.seqrelid = p.refobjid
              WHERE d.adrelid = $1
                AND s.seqrelid <> ALL (ARRAY(SELECT rel FROM shardman.managed_sequence))",
-            &[table.into()],
-        )?
-    };
-    for sequence in used.unwrap_or_default() {
+        &[table.into()],
+    )?;
+    for sequence in used {
         if owner_of(sequence).is_some()
             || is_temporary_relation(sequence)
             || !compat::owns_relation(sequence)
