@@ -107,6 +107,7 @@ fn decide() -> Result<(), Report> {
             Err(outcome_unknown("The wait for the metadata log was interrupted."))
         })
         .execute()?;
+    pg::failpoint::reach("ddl-accepted");
     if kind == EntryKind::Complete {
         HOLDS_INTERRUPTS.set(true);
         // SAFETY: as HOLD_INTERRUPTS() does; COMMIT takes it back.

@@ -95,6 +95,7 @@ impl<'a> Driver<'a> {
                 self.at_destination(&MoveWork::Note { relocation, phase })?;
             }
             let previous = last.replace(step);
+            pg::failpoint::reach(format_args!("move-{step:?}"));
             match step {
                 // A schema change may have ended an earlier attempt, and the replica may no longer be wanted.
                 Step::Register if self.relocation.stays => {

@@ -101,7 +101,7 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     let refused = standby.session()?.failure("SELECT count(*) FROM account")?;
     ensure!(refused.message().contains("a standby does not serve"), "{refused}");
 
-    // Without it commits wait until the log has noted that they go on alone, whoever cancels.
+    // Without it commits wait until the log has noted that they go on alone, even beyond a statement timeout.
     let three = cluster.session(3)?;
     three.run("CREATE TABLE local (id integer); SET statement_timeout = '500ms'")?;
     standby.stop()?;

@@ -1,7 +1,7 @@
 //! Replicas of partitions: nodes that go on without one that is lost.
 
 use anyhow::{Context, ensure};
-use regress::{ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
+use regress::{Failpoint, ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
 
 use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank, poll_slowly};
 use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
@@ -367,14 +367,9 @@ fn a_write_looks_a_unique_key_up_in_no_replica() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How far a node is with the replicas that it makes.
-const STEPS: [&str; 5] = [
-    "SELECT min(source) FROM shardman.move WHERE destination = shardman.my_id()",
-    "SELECT min(source) FROM shardman.move WHERE destination = shardman.my_id() AND snapshot IS NOT NULL",
-    "SELECT min(source) FROM shardman.move WHERE destination = shardman.my_id() AND is_indexed",
-    "SELECT min(source) FROM shardman.held_replica",
-    "SELECT min(source) FROM shardman.held_replica WHERE is_complete",
-];
+/// The failpoints before the steps of a replica's build.
+const STEPS: [&str; 5] =
+    ["move-Publish", "move-MakeIndexes", "move-CatchUp", "move-CleanUp", "move-Finish"];
 
 #[test]
 fn a_replica_is_made_though_a_node_dies_meanwhile() -> anyhow::Result<()> {
@@ -387,41 +382,6 @@ fn replicas_are_made_though_nodes_die_at_each_step() -> anyhow::Result<()> {
     die_while_replicas_are_made(&STEPS)
 }
 
-/// Has the replicas of `account` built again, and returns the source and the holder of one that is seen at `step`.
-fn replica_at_step(
-    cluster: &TestCluster,
-    all: &[Session],
-    step: &str,
-) -> anyhow::Result<(String, String)> {
-    const BUILT: &str = "SELECT count(*) FROM shardman.held_replica WHERE is_complete";
-    let admin = cluster.superuser(1)?;
-    let parts =
-        admin.integer("SELECT count(*) FROM shardman.parts WHERE rel = 'account'::regclass")?;
-    // Nothing holds a job at a step, so all of them may pass it unseen.
-    for _ in 0..5 {
-        admin.run("SELECT shardman.set_replevel('account', 0)")?;
-        have_replicas(&all.iter().collect::<Vec<_>>())?;
-        admin.run("SELECT shardman.set_replevel('account', 1)")?;
-        let seen = eventually("a replica is on its way", BOUND, || {
-            let mut built = 0;
-            for session in all {
-                built += session.integer(BUILT)?;
-                if let Some(source) = &session.rows(step)?[0][0] {
-                    return Ok(Some(Some((
-                        source.clone(),
-                        session.value("SELECT shardman.my_id()")?,
-                    ))));
-                }
-            }
-            Ok((built == parts).then_some(None))
-        })?;
-        if let Some(nodes) = seen {
-            return Ok(nodes);
-        }
-    }
-    anyhow::bail!("no replica was seen at this step: {step}")
-}
-
 /// At each step first the node that makes a replica dies, then one that it makes it of.
 fn die_while_replicas_are_made(steps: &[&str]) -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
@@ -430,12 +390,21 @@ fn die_while_replicas_are_made(steps: &[&str]) -> anyhow::Result<()> {
     let ids = "SELECT shardman.my_id()";
     for (step, is_source) in steps.iter().flat_map(|step| [(step, false), (step, true)]) {
         let all = sessions()?;
-        let (source, holder) = replica_at_step(&cluster, &all, step)?;
-        let victim = if is_source { source } else { holder };
+        let admin = cluster.superuser(1)?;
+        admin.run("SELECT shardman.set_replevel('account', 0)")?;
+        have_replicas(&all.iter().collect::<Vec<_>>())?;
+        let failpoint = Failpoint::arm(&cluster, step)?;
+        admin.run("SELECT shardman.set_replevel('account', 1)")?;
+        let driver = failpoint.reached()?;
+        let column = if is_source { "source" } else { "destination" };
+        let victim = eventually("the stopped build is the only one", BOUND, || {
+            Ok(Some(admin.value(&format!("SELECT DISTINCT {column} FROM shardman.move"))?))
+        })?;
         let place = all.iter().position(|it| it.value(ids).is_ok_and(|id| id == victim));
         let victim = place.context("a node of the cluster")? as u16 + 1;
         drop(all);
         cluster.on_node("kill", victim)?;
+        driver.resume();
         cluster.on_node("start", victim)?;
         let all = eventually("all nodes are back", BOUND, || Ok(sessions().ok()))?;
         eventually("all partitions can be written", BOUND, || {

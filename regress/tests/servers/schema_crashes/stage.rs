@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use regress::{
-    Moment, PausedProcess, Session, Stop, TestCluster, db_error, eventually, key_on_node,
+    Failpoint, Moment, PausedProcess, Session, Stop, TestCluster, db_error, eventually, key_on_node,
 };
 
 use crate::schema_crashes::case::{Boundary, Case, Fault, Work};
@@ -92,7 +92,6 @@ impl Stage {
         let backend = client.integer("SELECT pg_backend_pid()")?;
         // The sessions to the participants exist.
         client.run("SELECT count(*) FROM t")?;
-        let before = self.last_entry(1)?;
         let (part, moment) = match boundary {
             Boundary::Marker(moment) => ("begin_ddl", moment),
             Boundary::Prepare(moment) => ("PREPARE TRANSACTION", moment),
@@ -104,7 +103,11 @@ impl Stage {
             let work = scope.spawn(|| tell(client.run(sql)));
             stop.wait(MESSAGE_BOUND)?;
             let paused = match boundary {
-                Boundary::Accepted => Some(self.let_it_be_accepted(backend, &stop, before)?),
+                Boundary::Accepted => {
+                    let accepted = Failpoint::arm(&self.cluster, "ddl-accepted")?;
+                    stop.release();
+                    Some(accepted.reached()?)
+                }
                 _ => None,
             };
             self.strike(fault, Some(backend), &[stop])?;
@@ -186,36 +189,6 @@ impl Stage {
     fn log_of(&self, node: u16) -> anyhow::Result<String> {
         let path = self.cluster.dir().join(format!("node{node}.log"));
         Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
-    }
-
-    /// Has the entry accepted while the coordinator's backend stands still.
-    fn let_it_be_accepted(
-        &self,
-        backend: i64,
-        stop: &Stop,
-        before: i64,
-    ) -> anyhow::Result<PausedProcess> {
-        let session = self.cluster.superuser(COORDINATOR)?;
-        let worker = session.value(
-            "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman metadata worker'",
-        )?;
-        let worker = PausedProcess::stop(&worker)?;
-        stop.release();
-        // It has sent its request, which nobody reads, and waits.
-        eventually("the entry is sent", MESSAGE_BOUND, || {
-            let waits = session.integer(&format!(
-                "SELECT count(*) FROM pg_stat_activity WHERE pid = {backend} AND wait_event_type = 'Extension'
-                 AND NOT EXISTS (SELECT FROM pg_locks WHERE pid = {backend} AND NOT granted)"
-            ))?;
-            Ok((waits == 1).then_some(()))
-        })?;
-        thread::sleep(Duration::from_millis(300));
-        let paused = PausedProcess::stop(&backend.to_string())?;
-        worker.resume();
-        eventually("the entry is accepted", MESSAGE_BOUND, || {
-            Ok((self.last_entry(1)? > before).then_some(()))
-        })?;
-        Ok(paused)
     }
 
     fn strike(&self, fault: Fault, backend: Option<i64>, stops: &[Stop]) -> anyhow::Result<()> {
