@@ -22,7 +22,8 @@ mod world;
 
 use world::World;
 
-const SEEDS: u64 = 200;
+/// `bin/test --full` asks for ten times as many.
+const SEEDS: u64 = 40;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
