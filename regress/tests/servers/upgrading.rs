@@ -176,7 +176,9 @@ fn run(program: &Path, directory: &Path, arguments: &[&str]) -> anyhow::Result<(
 /// Where bin/setup puts the PostgreSQL to upgrade to: 18, or SHARDMAN_UPGRADE_TO.
 fn next_programs() -> PathBuf {
     let major = std::env::var("SHARDMAN_UPGRADE_TO").unwrap_or_else(|_| "18".into());
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../target/postgresql-{major}/bin"))
+    let target = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
+    let tools = std::env::var_os("SHARDMAN_TOOLS").map_or_else(target, PathBuf::from);
+    tools.join(format!("postgresql-{major}/bin"))
 }
 
 const FILL: &str = "
