@@ -34,7 +34,7 @@ pub struct Config {
     pub incarnation: Incarnation,
     /// Whether this data directory has run an incarnation. If the log knows one that it has not, another copy of the
     /// directory ran it.
-    pub remembers: Box<dyn Fn(Incarnation) -> bool + Send + Sync>,
+    pub remembers: Box<dyn Fn(Incarnation) -> io::Result<bool> + Send + Sync>,
     /// Whether the data directory was made from a copy since it last took part: by a
     /// promotion or a restore.
     pub is_copy: bool,
@@ -84,7 +84,7 @@ impl Config {
             timing: Timing::default(),
             snapshot_after: 1000,
             incarnation: Incarnation(0),
-            remembers: Box::new(|_| true),
+            remembers: Box::new(|_| Ok(true)),
             is_copy: false,
             left: Vec::new(),
             taken_back: Box::new(|| Ok(())),

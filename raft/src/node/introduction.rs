@@ -119,8 +119,8 @@ impl Newcomer {
             // A standby whose turn it is gets the place at once.
             return self.ask_once().await.map(|()| Recognised::AsCopy);
         }
-        let remembers = &surroundings.server.remembers;
-        if self.recollection.incarnation_of(me).is_some_and(|incarnation| !remembers(incarnation)) {
+        let server = &surroundings.server;
+        if !server.has_run(self.recollection.incarnation_of(me), announcer).await {
             return Err(RaftError::OldCopy { node: me });
         }
         // A member that has lost its log; one that joins knows nobody.
@@ -151,7 +151,9 @@ impl Newcomer {
                         self.check_address(&acquaintance.membership, found)?;
                         if found.is_none() {
                             is_at_address = false;
-                        } else if !self.agrees_with(&acquaintance, remembers) {
+                        } else if !server.has_run(acquaintance.incarnation, announcer).await
+                            || !self.has_log(&acquaintance)
+                        {
                             return Err(RaftError::OldCopy { node: me });
                         } else {
                             known_by.insert(node);
@@ -225,17 +227,12 @@ impl Newcomer {
         asked
     }
 
-    /// Whether this data directory has had what a peer knows of it.
-    fn agrees_with(
-        &self,
-        known: &Acquaintance,
-        remembers: &dyn Fn(cluster::txn::Incarnation) -> bool,
-    ) -> bool {
-        let has_had_incarnation = known.incarnation.is_none_or(remembers);
+    /// Whether this data directory has as much of the log as a peer has sent it.
+    fn has_log(&self, known: &Acquaintance) -> bool {
         // A leader that is none any more may have seen what was cut off since.
         let is_outdated = known.term < self.recollection.term;
         let has_log = known.matched.is_none_or(|at| at <= self.recollection.last_log);
-        has_had_incarnation && (has_log || is_outdated)
+        has_log || is_outdated
     }
 
     /// Serves a frame: others may have been started, too. Nothing else is served
@@ -283,6 +280,31 @@ impl Newcomer {
             cluster_id: Some(self.identity.cluster_id.clone()),
             node_id: Some(self.identity.node_id),
             ..RaftStatus::only(RaftState::Unrecognised)
+        }
+    }
+}
+
+impl Server {
+    /// Whether this data directory has run `incarnation`, if there is one. While that cannot be read the node waits, as
+    /// it does for a majority: taken for a copy, it would discard its log.
+    pub(super) async fn has_run(
+        &self,
+        incarnation: Option<Incarnation>,
+        announcer: &Announcer,
+    ) -> bool {
+        let Some(incarnation) = incarnation else { return true };
+        let mut is_reported = false;
+        loop {
+            match (self.remembers)(incarnation) {
+                Ok(has_run) => return has_run,
+                Err(_) if is_reported => {}
+                Err(error) => announcer.log(
+                    Level::Warning,
+                    format!("could not read this server's incarnations: {error}"),
+                ),
+            }
+            is_reported = true;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }

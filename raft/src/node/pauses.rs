@@ -6,14 +6,21 @@ use std::time::{Duration, Instant};
 /// The number of pauses that are remembered.
 const REMEMBERED: usize = 256;
 
-/// The periods in which this process was stopped or got no CPU. They do not count as silence of its peers.
+/// The periods in which this process was stopped, got no CPU, or led without hearing a majority. They do not count as
+/// silence of its peers.
 #[derive(Default)]
 pub(super) struct Pauses(VecDeque<(Instant, Duration)>);
 
 impl Pauses {
-    /// Records a pause of `length` that has just ended.
+    /// Records a pause of `length` that has just ended. One that follows the last without a gap extends it.
     pub(super) fn record(&mut self, now: Instant, length: Duration) {
         if length.is_zero() {
+            return;
+        }
+        if let Some((end, before)) = self.0.back_mut()
+            && *end + length >= now
+        {
+            (*end, *before) = (now, *before + now.duration_since(*end));
             return;
         }
         if self.0.len() == REMEMBERED {
@@ -46,6 +53,14 @@ mod tests {
         assert_eq!(pauses.silence(start + 30 * SECOND, start + 31 * SECOND), SECOND);
         // Only what of the pause came after the last word.
         assert_eq!(pauses.silence(start + 20 * SECOND, start + 31 * SECOND), SECOND);
+    }
+
+    #[test]
+    fn a_long_pause_that_is_recorded_in_pieces_is_remembered_whole() {
+        let start = Instant::now();
+        let mut pauses = Pauses::default();
+        (1..=1000).for_each(|check| pauses.record(start + check * SECOND, SECOND));
+        assert_eq!(pauses.silence(start, start + 1001 * SECOND), SECOND);
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub(crate) struct Surroundings {
 pub(crate) struct Server {
     pub(crate) incarnation: Incarnation,
     pub(crate) major: u32,
-    pub(crate) remembers: Box<dyn Fn(Incarnation) -> bool + Send + Sync>,
+    pub(crate) remembers: Box<dyn Fn(Incarnation) -> io::Result<bool> + Send + Sync>,
     pub(crate) is_copy: bool,
     pub(crate) left: Vec<WalPosition>,
     pub(crate) taken_back: Box<dyn Fn() -> io::Result<()> + Send + Sync>,

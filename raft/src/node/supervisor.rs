@@ -23,6 +23,7 @@ const TICK: Duration = Duration::from_millis(250);
 
 /// What the leader has seen since it leads.
 struct Watch {
+    term: u64,
     since: StdInstant,
     /// The token as it was when it last changed, and when that was.
     token: Option<(Token, StdInstant)>,
@@ -116,7 +117,7 @@ async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
             if known == Some(incarnation) && !applied.metadata.has_end_of(node) {
                 return;
             }
-            if known.is_some_and(|known| !(member.server.remembers)(known)) {
+            if !member.server.has_run(known, &announcer).await {
                 let reason = RaftError::OldCopy { node };
                 return announcer.send(Event::Failed(reason.to_string()));
             }
@@ -182,16 +183,25 @@ async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
     loop {
         ticks.tick().await;
         let now = StdInstant::now();
-        pauses.record(now, now.duration_since(last_check).saturating_sub(TICK));
+        let term = member.metrics().current_term;
+        let is_leading = member.check_leading().is_ok();
+        // Another leader may have granted leases in another term, so silence is counted from the start again.
+        watch.take_if(|watch| watch.term != term);
+        // Within a term, a majority that answers late only suspends the count: on a busy cluster it would never end.
+        let listened = if watch.is_some() && !is_leading { Duration::ZERO } else { TICK };
+        pauses.record(now, now.duration_since(last_check).saturating_sub(listened));
         last_check = now;
-        if member.check_leading().is_err() {
-            watch = None;
+        if !is_leading {
             continue;
         }
         member.reconcile_addresses().await;
         member.reconcile_voters().await;
-        let watch =
-            watch.get_or_insert_with(|| Watch { since: now, token: None, active: HashMap::new() });
+        let watch = watch.get_or_insert_with(|| Watch {
+            term,
+            since: now,
+            token: None,
+            active: HashMap::new(),
+        });
         let Applied { metadata, .. } = member.applied.borrow().clone();
         for command in watch.check(&member, &metadata, &pauses, now) {
             if let MetadataCommand::MarkDown { node } = &command {

@@ -249,7 +249,14 @@ impl Node {
         let incarnations = self.incarnations.clone();
         config.is_copy = self.copied.is_some();
         config.left = self.copied.into_iter().collect();
-        config.remembers = Box::new(move |incarnation| incarnations.contains(&incarnation));
+        // The first read after each start fails, which must not make a copy of the node.
+        let is_readable = std::sync::atomic::AtomicBool::new(false);
+        config.remembers = Box::new(move |incarnation| {
+            match is_readable.swap(true, std::sync::atomic::Ordering::Relaxed) {
+                true => Ok(incarnations.contains(&incarnation)),
+                false => Err(std::io::Error::other("too many open files")),
+            }
+        });
         config.connector = Arc::new(Plug { net: self.net.clone(), own });
         self.thread = Some(raft::spawn(config).expect("the thread starts"));
         self.events = Some(receiver);
