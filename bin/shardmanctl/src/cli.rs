@@ -482,6 +482,9 @@ pub struct UpArguments {
     /// Do not wait for the disk: fast, and only for tests
     #[arg(long)]
     pub no_fsync: bool,
+    /// Keep what initdb makes in this directory, and copy it for the next server on the same port; only for tests
+    #[arg(long, value_name = "DIR", requires = "no_fsync")]
+    pub initdb_cache: Option<PathBuf>,
     /// Nodes reach each other at this address, not at 127.0.0.1: for a proxy
     /// that listens there on the nodes' ports
     #[arg(long, value_name = "ADDRESS", conflicts_with = "plain")]

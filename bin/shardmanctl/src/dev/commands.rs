@@ -58,6 +58,7 @@ fn new_state(arguments: &UpArguments, binaries: &Binaries) -> anyhow::Result<Sta
     state.is_plain = arguments.plain;
     state.is_durable = !arguments.no_fsync;
     state.peer_host.clone_from(&arguments.peer_host);
+    state.initdb_cache = arguments.initdb_cache.as_ref().map(std::path::absolute).transpose()?;
     state.config.clone_from(&arguments.config);
     Ok(state)
 }

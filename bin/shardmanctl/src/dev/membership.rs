@@ -96,8 +96,9 @@ async fn wait_until_all_are_active(
     deadline: Instant,
 ) -> anyhow::Result<()> {
     let expected = i64::try_from(cluster.state.nodes.len()).context("too many nodes")?;
+    let mut client = None;
     loop {
-        let seen = view_of(node).await;
+        let seen = view_of(node, &mut client).await;
         if matches!(seen, Ok((count, true)) if count == expected) {
             return Ok(());
         }
@@ -120,12 +121,17 @@ async fn wait_until_all_are_active(
 }
 
 /// How many nodes `node` sees as active, and whether it knows a leader, without which no metadata can change.
-async fn view_of(node: &Node) -> anyhow::Result<(i64, bool)> {
-    let client = session(node).await?;
+/// `kept` holds the session from one call to the next, unless it fails.
+async fn view_of(node: &Node, kept: &mut Option<Client>) -> anyhow::Result<(i64, bool)> {
+    let client = match kept.take() {
+        Some(client) => client,
+        None => session(node).await?,
+    };
     let statement = "SELECT count(*) FILTER (WHERE state = 'active'), \
          (SELECT count(leader) > 0 FROM shardman.raft_status) FROM shardman.nodes";
     let query = client.query_one(statement, &[]);
     let row = bounded(Instant::now() + CONNECT_BOUND, statement, query).await?;
+    *kept = Some(client);
     Ok((
         row.try_get(0).context("the count is not an integer")?,
         row.try_get(1).context("whether there is a leader is not a boolean")?,

@@ -56,7 +56,7 @@ impl Processes {
 
     /// The current state of the server's processes.
     pub fn activity(&self) -> anyhow::Result<Activity> {
-        let processes = self.list()?;
+        let processes = living(all_pids()?.into_iter().filter(|&pid| self.is_postgres_here(pid)));
         if processes.is_empty() {
             return Ok(Activity::Stopped);
         }
@@ -168,13 +168,7 @@ impl Processes {
 
     /// The living processes of this server.
     fn list(&self) -> anyhow::Result<Vec<Process>> {
-        let mut all = Vec::new();
-        for entry in fs::read_dir("/proc").context("could not read /proc")? {
-            let name = entry.context("could not read /proc")?.file_name();
-            let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
-            // A process that has exited meanwhile is not an error.
-            all.extend(read_process(pid).filter(|process| !is_dead(process)));
-        }
+        let all = living(all_pids()?.into_iter());
         let in_data_dir: HashSet<i32> = all
             .iter()
             .map(|process| process.pid)
@@ -182,6 +176,21 @@ impl Processes {
             .collect();
         Ok(with_descendants(all, in_data_dir))
     }
+}
+
+/// The ids of all processes of this machine.
+fn all_pids() -> anyhow::Result<Vec<i32>> {
+    let mut pids = Vec::new();
+    for entry in fs::read_dir("/proc").context("could not read /proc")? {
+        let name = entry.context("could not read /proc")?.file_name();
+        pids.extend(name.to_str().and_then(|name| name.parse::<i32>().ok()));
+    }
+    Ok(pids)
+}
+
+/// The processes among `pids` that have not exited meanwhile.
+fn living(pids: impl Iterator<Item = i32>) -> Vec<Process> {
+    pids.filter_map(read_process).filter(|process| !is_dead(process)).collect()
 }
 
 /// The processes of `all` that are in `members` or descend from one that is.

@@ -1,6 +1,7 @@
 //! Creating, starting and stopping one server of a development cluster.
 
 use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{Read, Seek, SeekFrom};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -52,14 +53,10 @@ impl Server<'_> {
             fs::remove_dir_all(&data)
                 .with_context(|| format!("could not remove {}", data.display()))?;
         }
-        let mut initdb = self.account.command(self.binaries.program("initdb"));
-        // One locale on every machine: every node must hash and sort alike.
-        initdb.arg("--pgdata").arg(&data).args(["--username", "postgres", "--auth", "trust"]);
-        initdb.args(["--encoding", "UTF8", "--locale", "C.UTF-8", "--no-instructions"]);
-        if !state.is_durable {
-            initdb.arg("--no-sync");
+        match &state.initdb_cache {
+            Some(cache) => self.initdb_through(cache, state)?,
+            None => self.initdb(state)?,
         }
-        run(initdb, "initdb")?;
         let run_dir = self.dir.join("run");
         let write = |name: &str, text: &str| {
             let path = data.join(name);
@@ -76,6 +73,40 @@ impl Server<'_> {
         let text = fs::read_to_string(&main)
             .with_context(|| format!("could not read {}", main.display()))?;
         write("postgresql.conf", &format!("{text}\ninclude '{SETTINGS_FILE}'\n"))
+    }
+
+    fn initdb(&self, state: &State) -> anyhow::Result<()> {
+        let mut initdb = self.account.command(self.binaries.program("initdb"));
+        // One locale on every machine: every node must hash and sort alike.
+        initdb.arg("--pgdata").arg(self.data_dir()).args([
+            "--username",
+            "postgres",
+            "--auth",
+            "trust",
+        ]);
+        initdb.args(["--encoding", "UTF8", "--locale", "C.UTF-8", "--no-instructions"]);
+        if !state.is_durable {
+            initdb.arg("--no-sync");
+        }
+        run(initdb, "initdb")?;
+        Ok(())
+    }
+
+    /// Copies the data directory from `cache`, or runs initdb and adds its result. Each port has its own entry, because
+    /// servers that run at the same time must differ in their system identifiers.
+    fn initdb_through(&self, cache: &Path, state: &State) -> anyhow::Result<()> {
+        let mut programs = DefaultHasher::new();
+        self.binaries.dir().hash(&mut programs);
+        let entry = cache.join(format!("{:016x}-{}", programs.finish(), self.node.port));
+        if entry.exists() {
+            return copy_directory(&entry, &self.data_dir());
+        }
+        self.initdb(state)?;
+        fs::create_dir_all(cache).with_context(|| format!("could not make {}", cache.display()))?;
+        let unfinished = entry.with_extension(std::process::id().to_string());
+        copy_directory(&self.data_dir(), &unfinished)?;
+        fs::rename(&unfinished, &entry)
+            .with_context(|| format!("could not make {}", entry.display()))
     }
 
     /// Refuses if someone else listens on the server's port.
@@ -157,6 +188,13 @@ impl Server<'_> {
         command.args(["--silent", "--timeout", &timeout.as_secs().to_string()]);
         command
     }
+}
+
+fn copy_directory(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let mut cp = Command::new("cp");
+    cp.args(["--archive", "--sparse=always", "--no-target-directory"]).arg(from).arg(to);
+    run(cp, "cp")?;
+    Ok(())
 }
 
 fn tail(path: &Path) -> std::io::Result<String> {

@@ -28,6 +28,9 @@ pub struct State {
     /// The host at which nodes reach each other, if it is not the one on which they listen.
     #[serde(default)]
     pub peer_host: Option<String>,
+    /// Where the results of initdb are kept for other clusters, if anywhere.
+    #[serde(default)]
+    pub initdb_cache: Option<PathBuf>,
     /// Settings the user added, in order.
     pub config: Vec<(String, String)>,
     pub nodes: Vec<Node>,
@@ -55,6 +58,7 @@ impl State {
             is_durable: true,
             pg_bindir,
             peer_host: None,
+            initdb_cache: None,
             config: Vec::new(),
             nodes: Vec::new(),
         };
