@@ -11,6 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
+use crate::admission;
 use crate::like_users::{self, ORDINARY_ROLE};
 use crate::logs::{self, Tolerated};
 use crate::originals::{self, Kind};
@@ -27,6 +28,8 @@ const START_ATTEMPTS: u32 = 3;
 /// For another run of the same test to end.
 const PORTS_BOUND: Duration = Duration::from_secs(120);
 const LOG_LINES_SHOWN: usize = 40;
+/// Plans are still compiled, but not optimised, which on tables without statistics takes longer than most tests.
+const CHEAP_JIT: [&str; 2] = ["jit_optimize_above_cost=-1", "jit_inline_above_cost=-1"];
 const SUPERUSER: &str = "postgres";
 
 /// What to start.
@@ -108,6 +111,7 @@ impl TestCluster {
 
     /// The same with the PostgreSQL whose programs are in `bindir`.
     pub fn stored_for(archive: &Path, first_port: u16, bindir: &Path) -> anyhow::Result<Self> {
+        admission::wait_for_turn()?;
         times::start();
         let ports = eventually("the ports of the stored cluster are free", PORTS_BOUND, || {
             PortBlock::at(first_port)
@@ -148,6 +152,7 @@ impl TestCluster {
     }
 
     fn try_start(nodes: u16, config: &[&str], setup: Setup) -> anyhow::Result<Self> {
+        admission::wait_for_turn()?;
         times::start();
         let Setup { is_plain, has_proxies, has_unusual_defaults, is_untouched } = setup;
         // Settings may count while nodes join.
@@ -162,6 +167,8 @@ impl TestCluster {
         let count = nodes.to_string();
         let base_port = cluster.ports.base().to_string();
         let mut arguments = vec!["up", "--nodes", &count, "--base-port", &base_port, "--no-fsync"];
+        let cache = originals::initdb_cache()?;
+        arguments.extend(["--initdb-cache", cache.to_str().context("the path is not UTF-8")?]);
         let peer_host = PEER_ADDRESS.to_string();
         if has_proxies {
             arguments.extend(["--peer-host", &peer_host]);
@@ -175,19 +182,20 @@ impl TestCluster {
         if is_plain {
             arguments.push("--plain");
         }
-        for setting in config {
+        for setting in CHEAP_JIT.iter().chain(config) {
             arguments.extend(["--config", setting]);
         }
         let Some(original) = original else {
             cluster.create(nodes, &arguments)?;
             return Ok(cluster);
         };
-        if !original.exists() {
+        if original.exists() {
+            originals::copy(&original, &cluster.dir)?;
+        } else {
             cluster.create(nodes, &arguments)?;
             cluster.dev(&["down"])?;
             originals::keep(&cluster.dir, &original)?;
         }
-        originals::copy(&original, &cluster.dir)?;
         if has_unusual_defaults {
             (1..=nodes)
                 .try_for_each(|node| like_users::set_unusual_defaults(&cluster.dir, node))?;
@@ -407,8 +415,8 @@ impl TestCluster {
 
     /// Number of nodes now.
     pub fn count(&self) -> anyhow::Result<u16> {
-        let status = self.dev(&["status"])?;
-        Ok(u16::try_from(status["nodes"].as_array().context("no list of nodes")?.len())?)
+        let state: Value = serde_json::from_slice(&std::fs::read(self.dir.join("dev.json"))?)?;
+        Ok(u16::try_from(state["nodes"].as_array().context("no list of nodes")?.len())?)
     }
 
     /// The cluster's directory.

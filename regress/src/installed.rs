@@ -25,6 +25,7 @@ pub struct Installed {
 impl Installed {
     /// Starts `count` servers, numbered from 1.
     pub fn start(count: u16) -> anyhow::Result<Self> {
+        crate::admission::wait_for_turn()?;
         let servers = Self { directory: places::scratch("i")?, ports: PortBlock::reserve()? };
         fs::create_dir(&servers.directory)?;
         account::own(&servers.directory)?;

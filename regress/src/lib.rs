@@ -13,6 +13,7 @@
 //! - [`eventually`]: waiting for a state that nothing announces.
 
 mod account;
+mod admission;
 mod balancer;
 pub mod certificates;
 mod cluster;

@@ -58,7 +58,12 @@ pub fn reserve(kind: Kind) -> anyhow::Result<(PathBuf, PortBlock)> {
     Ok((place.join(format!("{prefix}{}", ports.base())), ports))
 }
 
-/// Makes the stopped cluster in `dir` an original; it leaves its place.
+/// Where `shardmanctl dev` keeps the results of initdb.
+pub fn initdb_cache() -> anyhow::Result<PathBuf> {
+    Ok(place()?.join("initdb"))
+}
+
+/// Makes an original of the stopped cluster in `dir`.
 pub fn keep(dir: &Path, original: &Path) -> anyhow::Result<()> {
     for entry in dir.read_dir()? {
         let path = entry?.path();
@@ -67,18 +72,25 @@ pub fn keep(dir: &Path, original: &Path) -> anyhow::Result<()> {
             fs::remove_file(&path)?;
         }
     }
-    fs::rename(dir, original).with_context(|| format!("could not make {}", original.display()))
+    // Most of the WAL is zeros, which no later copy has to read once they are holes.
+    let unfinished = dir.with_extension("original");
+    copy_directory(dir, &unfinished, "--sparse=always")?;
+    fs::rename(unfinished, original)
+        .with_context(|| format!("could not make {}", original.display()))
 }
 
 /// Makes `dir` a copy of an original, ready to be started.
 pub fn copy(original: &Path, dir: &Path) -> anyhow::Result<()> {
-    let mut cp = Command::new("cp");
-    let output = cp.args(["--archive", "--reflink=auto"]).arg(original).arg(dir).output()?;
-    if !output.status.success() {
-        let text = String::from_utf8_lossy(&output.stderr);
-        bail!("could not copy {}: {text}", original.display());
-    }
+    copy_directory(original, dir, "--reflink=auto")?;
     name_sockets(dir)
+}
+
+fn copy_directory(from: &Path, to: &Path, option: &str) -> anyhow::Result<()> {
+    let output = Command::new("cp").args(["--archive", option]).arg(from).arg(to).output()?;
+    if !output.status.success() {
+        bail!("could not copy {}: {}", from.display(), String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(())
 }
 
 /// Makes `dir` of an archive that holds a stopped cluster as its directory `dev`, for the

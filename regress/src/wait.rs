@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-const POLL: Duration = Duration::from_millis(50);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What `look` finds, as soon as it finds something; an error after `bound`
 /// that names `what` and tells the last failure. A failure of `look` is taken
@@ -27,6 +28,7 @@ pub fn eventually<T>(
                 None => bail!("not within {} s: {what}", bound.as_secs()),
             }
         }
-        std::thread::sleep(POLL);
+        // A check may start a backend on every node, so long waits check less often.
+        std::thread::sleep((start.elapsed() / 20).clamp(MIN_INTERVAL, MAX_INTERVAL));
     }
 }
