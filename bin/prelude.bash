@@ -10,6 +10,8 @@ readonly ROOT
 # For the crates that link no PostgreSQL symbol. Cargo locks a target directory, and these are
 # built while the extension is.
 readonly PLAIN_TARGET="$ROOT/target/plain"
+# For programs that are downloaded. The account that runs the servers must be able to enter it.
+export SHARDMAN_TOOLS=${SHARDMAN_TOOLS:-$ROOT/target}
 readonly BIN_DIR=${SHARDMAN_BIN_DIR:-/usr/local/bin}
 # These crates. Tests always name them together: cargo
 # builds libraries anew for another choice of crates, with the features that these want.
@@ -62,9 +64,12 @@ need_cargo() {
 own_version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' "$ROOT/Cargo.toml"; }
 
 # cargo_for_postgres COMMAND ARGUMENT...: cargo on crates that link PostgreSQL's symbols, after need_postgres.
-cargo_for_postgres() {
-    (cd "$ROOT" && PGRX_PG_CONFIG_PATH=$PG_CONFIG cargo "$1" --no-default-features --features "pg$PG_MAJOR" "${@:2}")
-}
+cargo_for_postgres() (
+    cd "$ROOT"
+    # The library has one name for all versions, so that each would replace that of the other.
+    [[ -z ${CARGO_BUILD_BUILD_DIR:-} ]] || CARGO_BUILD_BUILD_DIR+=-pg$PG_MAJOR
+    PGRX_PG_CONFIG_PATH=$PG_CONFIG cargo "$1" --no-default-features --features "pg$PG_MAJOR" "${@:2}"
+)
 
 # major_of PG_CONFIG: 15 of "PostgreSQL 15.20 (Debian …)".
 major_of() { "$1" --version | sed -E 's/^PostgreSQL ([0-9]+).*/\1/'; }
@@ -73,7 +78,7 @@ major_of() { "$1" --version | sed -E 's/^PostgreSQL ([0-9]+).*/\1/'; }
 has_server() { [[ -x $1 && $(major_of "$1") == "$2" && -x $("$1" --bindir)/postgres ]]; }
 
 # Where bin/setup puts a PostgreSQL that Debian does not have.
-own_postgres() { printf '%s\n' "$ROOT/target/postgresql-$1"; }
+own_postgres() { printf '%s\n' "$SHARDMAN_TOOLS/postgresql-$1"; }
 
 # choose_postgres [MAJOR]: sets PG_MAJOR: that which is asked for, or that of the pg_config
 # that is named, or the newest that is installed. With it STAGE, where bin/setup keeps what it

@@ -435,7 +435,7 @@ mod tests {
 
     #[test]
     fn the_reference_is_that_of_this_table() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/statements.md");
+        let path = "../docs/reference/statements.md";
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, print_coverage()).unwrap();
         }
