@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-const MIN_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_INTERVAL: Duration = Duration::from_millis(250);
+const POLL: Duration = Duration::from_millis(50);
 
 /// What `look` finds, as soon as it finds something; an error after `bound`
 /// that names `what` and tells the last failure. A failure of `look` is taken
@@ -28,7 +27,6 @@ pub fn eventually<T>(
                 None => bail!("not within {} s: {what}", bound.as_secs()),
             }
         }
-        // A check may start a backend on every node, so long waits check less often.
-        std::thread::sleep((start.elapsed() / 20).clamp(MIN_INTERVAL, MAX_INTERVAL));
+        std::thread::sleep(POLL);
     }
 }
