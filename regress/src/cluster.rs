@@ -249,6 +249,7 @@ impl TestCluster {
             .arg(&self.program)
             .arg("--json")
             .args(arguments)
+            .env("SHARDMAN_FAILPOINTS", self.failpoint_directory())
             .env_remove("SHARDMAN_CONNSTR")
             .output()
             .with_context(|| format!("could not run {}", self.program.display()))
@@ -422,6 +423,11 @@ impl TestCluster {
     /// The cluster's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Where failpoints are armed: beside the sockets, since the servers' account may write there.
+    pub(crate) fn failpoint_directory(&self) -> PathBuf {
+        self.dir.join("run")
     }
 
     fn node_field(&self, node: u16, field: &str) -> anyhow::Result<Value> {

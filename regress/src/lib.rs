@@ -6,6 +6,7 @@
 //! - [`Suite`]: PostgreSQL's own `pg_regress` on the files in `regress/suites`;
 //! - [`Balancer`]: one address for all nodes, for programs of others;
 //! - [`Proxy`]: what nodes say to each other, counted, held, delayed or cut;
+//! - [`Failpoint`]: stops a server process at a named place;
 //! - [`history`]: what concurrent transactions saw, and what is wrong with it;
 //! - [`linearizability`]: whether concurrent operations look as if each had happened at once;
 //! - [`random`]: generated statements, compared with one PostgreSQL;
@@ -22,6 +23,7 @@ mod column_levels;
 mod dispatcher;
 #[cfg(test)]
 mod errors;
+mod failpoint;
 mod harm;
 pub mod history;
 mod installed;
@@ -50,6 +52,7 @@ mod wait;
 
 pub use balancer::Balancer;
 pub use cluster::{CutOff, Lost, Shape, TestCluster};
+pub use failpoint::Failpoint;
 pub use harm::{end_sessions, kill_backend};
 pub use installed::Installed;
 pub use keys::{key_on_node, keys_on_node};
