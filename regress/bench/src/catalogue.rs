@@ -2,8 +2,7 @@
 
 use crate::keys::Keys;
 use crate::reports;
-use crate::system::Kind;
-use crate::workload::{Data, Target, Work, Workload};
+use crate::workload::{Data, Work, Workload};
 
 const LOCAL: &[u16] = &[1];
 const REMOTE: &[u16] = &[2, 3];
@@ -21,9 +20,6 @@ pub fn workloads(keys: &Keys) -> Vec<Workload> {
     all.extend(PLANNED.iter().map(|(name, description, table)| Workload {
         name: (*name).to_owned(),
         description,
-        targets: Vec::new(),
-        beside: (*name != PLANNED[0].0).then_some((PLANNED[0].0, Target::AtMost(1.2))),
-        citus: None,
         data: Data::Whole,
         work: Work::Planning { table },
     }));
@@ -35,7 +31,7 @@ pub fn workloads(keys: &Keys) -> Vec<Workload> {
 const ONLY_WITH_MANY: &[&str] =
     &["select_1", "upsert_remote_1", "insert_serial_1", "fanout_1", "in_10_1"];
 
-/// With 240 and 1000 partitions at most 1.2 of what it takes with 24.
+/// The name, the description and the table of each workload that only plans.
 const PLANNED: &[(&str, &str, &str)] = &[
     ("plan_24", "planning of a point SELECT, 24 partitions", "planned_24"),
     ("plan_240", "the same with 240 partitions", "planned_240"),
@@ -43,51 +39,33 @@ const PLANNED: &[(&str, &str, &str)] = &[
 ];
 
 fn queries() -> Vec<Workload> {
-    // What is asked for beside stock and beside plain, and what Citus came to.
-    let query = |name: &str, description, (stock, plain, citus), sql: &str| Workload {
+    let query = |name: &str, description, sql: &str| Workload {
         name: name.to_owned(),
         description,
-        targets: [(Kind::Stock, Some(stock)), (Kind::Plain, plain)]
-            .into_iter()
-            .filter_map(|(other, bound)| Some((other, Target::AtMost(bound?))))
-            .collect(),
-        beside: None,
-        citus,
         data: Data::Whole,
         work: Work::Query { sql: sql.to_owned(), cleanup: None },
     };
     vec![
         query(
             "scan",
-            "1M rows x 5 mixed columns to the server that asks, counted there",
-            (0.5, None, None),
+            "5 mixed columns of all accounts to the server that asks, counted there",
             "SELECT count(*) FROM accounts
              WHERE columns_present(cust, balance, opened, score, note) = 5",
         ),
-        query(
-            "count",
-            "count(*) over 2M rows",
-            (0.3, Some(1.0), Some(1.4)),
-            "SELECT count(*) FROM events",
-        ),
+        query("count", "count(*) over all events", "SELECT count(*) FROM events"),
         query(
             "aggregate",
-            "count, sum, avg of 1000 groups over 2M rows",
-            (0.3, Some(1.1), Some(1.3)),
+            "count, sum, avg of 1000 groups over all events",
             "SELECT grp, count(*), sum(val), avg(val) FROM events GROUP BY grp",
         ),
         query(
             "order_limit",
             "ORDER BY an indexed column LIMIT 20 over all partitions",
-            (0.02, Some(3.0), Some(14.0)),
             "SELECT * FROM events ORDER BY ts LIMIT 20",
         ),
         Workload {
             name: "insert_10k".to_owned(),
             description: "INSERT of 10k rows in one statement, from a local table",
-            targets: vec![(Kind::Stock, Target::AtMost(0.5))],
-            beside: None,
-            citus: None,
             data: Data::Whole,
             work: Work::Query {
                 sql: "INSERT INTO intake SELECT * FROM source".to_owned(),
@@ -96,10 +74,7 @@ fn queries() -> Vec<Workload> {
         },
         Workload {
             name: "copy".to_owned(),
-            description: "COPY of 2M rows from the client",
-            targets: vec![(Kind::Stock, Target::AtMost(0.05)), (Kind::Plain, Target::AtMost(1.0))],
-            beside: None,
-            citus: Some(2.0),
+            description: "COPY of all events from the client",
             data: Data::Whole,
             work: Work::Copy,
         },
@@ -112,9 +87,6 @@ fn replicated() -> Vec<Workload> {
     let updates = |name: &str, description, is_spread| Workload {
         name: name.to_owned(),
         description,
-        targets: vec![(Kind::Stock, Target::AtLeast(0.8))],
-        beside: None,
-        citus: None,
         data: Data::Copies,
         work: Work::Replicated { clients: 8, is_spread },
     };
@@ -124,9 +96,6 @@ fn replicated() -> Vec<Workload> {
         Workload {
             name: "replicated_insert".to_owned(),
             description: "INSERT of 100k rows into three copies; of plain into one",
-            targets: vec![(Kind::Plain, Target::AtMost(7.5))],
-            beside: None,
-            citus: None,
             data: Data::Copies,
             work: Work::Query {
                 sql: "INSERT INTO copied_intake SELECT * FROM copied_source".to_owned(),
@@ -138,23 +107,11 @@ fn replicated() -> Vec<Workload> {
 
 fn transactions(keys: &Keys, clients: u32) -> Vec<Workload> {
     let suffix = if clients == 1 { "_1" } else { "" };
-    let measured = |name: &str, description, asked: &[(Kind, f64)], script: String| Workload {
+    let workload = |name: &str, description, script: String| Workload {
         name: format!("{name}{suffix}"),
         description,
-        // Targets are for 8 clients.
-        targets: asked
-            .iter()
-            .filter(|_| clients == 8)
-            .map(|(other, bound)| (*other, Target::AtLeast(*bound)))
-            .collect(),
-        beside: None,
-        citus: None,
         data: Data::Whole,
         work: Work::Pgbench { script, clients },
-    };
-    // What is asked for beside stock, and beside plain.
-    let workload = |name: &str, description, [stock, plain]: [f64; 2], script: String| {
-        measured(name, description, &[(Kind::Stock, stock), (Kind::Plain, plain)], script)
     };
     let any_key = |servers| keys.script_constant("c", servers) + &keys.script_key("k", "c");
     let select = "SELECT balance FROM accounts WHERE id = :k;\n";
@@ -164,68 +121,48 @@ fn transactions(keys: &Keys, clients: u32) -> Vec<Workload> {
                   ON CONFLICT (key) DO UPDATE SET value = EXCLUDED.value;\n";
     let random = keys.script_constant("c", ALL) + &keys.script_key("k", "c");
     vec![
-        measured("select", "point SELECT, random key", &[(Kind::Plain, 0.40)], random + select),
-        workload(
-            "select_remote",
-            "point SELECT, remote key",
-            [3.0, 0.38],
-            any_key(REMOTE) + select,
-        ),
-        workload("select_local", "point SELECT, local key", [1.0, 0.75], any_key(LOCAL) + select),
-        workload(
-            "update_remote",
-            "UPDATE of one row, remote key",
-            [2.0, 0.38],
-            any_key(REMOTE) + update,
-        ),
+        workload("select", "point SELECT, random key", random + select),
+        workload("select_remote", "point SELECT, remote key", any_key(REMOTE) + select),
+        workload("select_local", "point SELECT, local key", any_key(LOCAL) + select),
+        workload("update_remote", "UPDATE of one row, remote key", any_key(REMOTE) + update),
         workload(
             "insert_remote",
             "INSERT of one row, remote key",
-            [2.0, 0.38],
             keys.script_constant("c", REMOTE) + &Keys::script_new_key("k", "c") + insert,
         ),
-        measured(
+        workload(
             "upsert_remote",
             "INSERT … ON CONFLICT DO UPDATE of one row, remote key",
-            &[(Kind::Plain, 0.38)],
             any_key(REMOTE) + upsert,
         ),
-        measured(
+        workload(
             "insert_serial",
             "INSERT of one row with a key of a sequence: any node",
-            &[],
             "INSERT INTO numbered (value) VALUES ('a new value');\n".to_owned(),
         ),
-        measured(
+        workload(
             "update_local",
             "UPDATE of one row, local key: a commit of one node",
-            &[],
             any_key(LOCAL) + update,
         ),
-        measured(
+        workload(
             "fanout",
             "count, sum WHERE an indexed column that is not the key = ?: about 10 rows anywhere",
-            &[(Kind::Plain, 0.15)],
-            "\\set c random(0, 99999)\nSELECT count(*), sum(balance) FROM accounts WHERE cust = :c;\n"
-                .to_owned(),
+            format!(
+                "\\set c random(0, {})\nSELECT count(*), sum(balance) FROM accounts WHERE cust = :c;\n",
+                keys.total_rows() / 10 - 1
+            ),
         ),
-        measured(
-            "in_10",
-            "SELECT of 10 random keys by IN",
-            &[(Kind::Plain, 0.2)],
-            ten_keys(keys),
-        ),
+        workload("in_10", "SELECT of 10 random keys by IN", ten_keys(keys)),
         // Between two accounts of one remote node.
-        measured(
+        workload(
             "four_statements",
             "transfer: BEGIN, 2 UPDATE, INSERT, SELECT, COMMIT on one remote node",
-            &[(Kind::Stock, 1.8), (Kind::Plain, 0.35)],
             transfer(keys, [2, 2]),
         ),
-        measured(
+        workload(
             "transfer_two",
-            "the same between accounts of two other nodes",
-            &[(Kind::Plain, 0.25)],
+            "transfer between accounts of two other nodes",
             transfer(keys, [2, 3]),
         ),
     ]

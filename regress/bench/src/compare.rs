@@ -55,9 +55,16 @@ pub struct Findings {
     pub placement: String,
 }
 
+impl Findings {
+    /// Whether every measurement succeeded.
+    pub fn is_complete(&self) -> bool {
+        self.measured.iter().flat_map(|it| &it.samples).all(Result::is_ok)
+            && self.round_trips.iter().flat_map(|it| &it.counts).all(Result::is_ok)
+    }
+}
+
 /// Runs it.
 pub fn compare(tools: &Tools, options: &Options) -> anyhow::Result<Findings> {
-    check_names(options)?;
     let dir = scratch(options)?;
     let outcome = compare_in(tools, options, &dir);
     fs::remove_dir_all(&dir.data).ok();
@@ -90,13 +97,11 @@ fn scratch(options: &Options) -> anyhow::Result<Scratch> {
 
 fn compare_in(tools: &Tools, options: &Options, dir: &Scratch) -> anyhow::Result<Findings> {
     let (data, needs_tpch) = needed(options);
-    let (mut systems, keys) = match data {
+    let (systems, keys) = match data {
         Data::Whole => set_up(tools, options, dir)?,
         _ => (set_up_copies(tools, options, dir)?, Keys::none()),
     };
-    if needs_tpch {
-        add_tpch(tools, dir, &mut systems)?;
-    }
+    let tpch = if needs_tpch { add_tpch(tools, dir, &systems) } else { Ok(()) };
     let plain = systems[2].as_ref().map_err(|reason| anyhow::anyhow!("{reason}"))?;
     let files = match data {
         Data::Whole => tables::write_copy_files(tools, plain, &dir.data, options.events())?,
@@ -107,23 +112,18 @@ fn compare_in(tools: &Tools, options: &Options, dir: &Scratch) -> anyhow::Result
     let mut measured = Vec::new();
     let all = catalogue::workloads(&keys).into_iter();
     for workload in all.filter(|workload| options.is_wanted(&workload.name)) {
-        let samples = interleaved(&workload, &systems, &mut runner, options.repetitions())?;
+        let samples = match &tpch {
+            Err(error) if workload.data == Data::Tpch => {
+                [Err(reason(error)), Ok(Vec::new()), Ok(Vec::new())]
+            }
+            _ => interleaved(&workload, &systems, &mut runner, options)?,
+        };
         measured.push(Measured { workload, samples });
     }
     let round_trips =
         if options.is_wanted("wire") { count_round_trips(&systems, &keys) } else { Vec::new() };
     let counts: Vec<String> = keys.counts().values().map(usize::to_string).collect();
     Ok(Findings { measured, round_trips, placement: counts.join(", ") })
-}
-
-/// Refuses names on the command line that no workload has.
-fn check_names(options: &Options) -> anyhow::Result<()> {
-    let all = catalogue::workloads(&Keys::none());
-    let known = |name: &String| name == "wire" || all.iter().any(|w| w.name == *name);
-    match options.only.iter().find(|name| !known(name)) {
-        Some(unknown) => bail!("there is no workload \"{unknown}\"; see --list"),
-        None => Ok(()),
-    }
 }
 
 /// What all that is asked for needs, and whether that of TPC-H.
@@ -145,13 +145,16 @@ fn start<'a>(
         let count = if kind == Kind::Plain { 1 } else { NODES };
         let shape = Shape { name: kind.name(), count, is_cluster: kind == Kind::Ours, base_port };
         base_port += count;
+        if kind == Kind::Stock && options.no_stock {
+            bail!("left out by --no-stock");
+        }
         progress(&format!("starting {} …", kind.name()));
         Servers::start(tools, &dir.data, &dir.wal, &shape).map(|servers| System { kind, servers })
     })
 }
 
 /// Makes the tables of TPC-H where they are wanted.
-fn add_tpch(tools: &Tools, dir: &Scratch, systems: &mut Systems<'_>) -> anyhow::Result<()> {
+fn add_tpch(tools: &Tools, dir: &Scratch, systems: &Systems<'_>) -> anyhow::Result<()> {
     tpch::write_files(&dir.data)?;
     for system in systems {
         let Ok(running) = system else { continue };
@@ -159,10 +162,8 @@ fn add_tpch(tools: &Tools, dir: &Scratch, systems: &mut Systems<'_>) -> anyhow::
             continue;
         }
         let start = Instant::now();
-        if let Err(error) = tpch::create(tools, &dir.data, running) {
-            *system = Err(reason(&error.context("could not load TPC-H")));
-            continue;
-        }
+        tpch::create(tools, &dir.data, running)
+            .with_context(|| format!("could not load TPC-H into {}", running.kind.name()))?;
         progress(&format!(
             "{}: loaded TPC-H in {} s",
             running.kind.name(),
@@ -240,15 +241,16 @@ fn interleaved(
     workload: &Workload,
     systems: &Systems<'_>,
     runner: &mut Runner<'_>,
-    repetitions: u32,
+    options: &Options,
 ) -> anyhow::Result<[Samples; 3]> {
     let mut samples: [Samples; 3] = [(); 3].map(|()| Ok(Vec::new()));
     let mut rows: [Option<Vec<String>>; 3] = [const { None }; 3];
-    for repetition in 1..=repetitions {
+    for repetition in 1..=options.repetitions() {
         for (i, system) in systems.iter().enumerate() {
             check_interrupted()?;
             let Ok(done) = &mut samples[i] else { continue };
-            if !workload.is_for(Kind::ALL[i]) {
+            if !workload.is_for(Kind::ALL[i]) || !options.is_wanted_on(&workload.name, Kind::ALL[i])
+            {
                 continue;
             }
             let run = match system {
@@ -315,7 +317,8 @@ fn told(workload: &Workload, repetition: u32, kind: Kind, sample: Sample) -> Str
     )
 }
 
-fn check_interrupted() -> anyhow::Result<()> {
+/// Fails once SIGINT or SIGTERM has arrived.
+pub fn check_interrupted() -> anyhow::Result<()> {
     if IS_INTERRUPTED.load(Ordering::Relaxed) {
         bail!("interrupted");
     }

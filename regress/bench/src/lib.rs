@@ -38,7 +38,8 @@ pub fn print(what: &str, figures: impl Iterator<Item = anyhow::Result<f64>>) -> 
     let mut figures = figures.collect::<anyhow::Result<Vec<_>>>()?;
     figures.sort_unstable_by(f64::total_cmp);
     if let (Some(least), Some(most)) = (figures.first(), figures.last()) {
-        println!("| {what} | {:.2} | {least:.2} | {most:.2} |", figures[figures.len() / 2]);
+        let median = f64::midpoint(figures[(figures.len() - 1) / 2], figures[figures.len() / 2]);
+        println!("| {what} | {median:.2} | {least:.2} | {most:.2} |");
     }
     Ok(())
 }

@@ -1,57 +1,29 @@
-//! Where and when the numbers were made.
+//! The machine that the benchmark runs on.
 
 use std::fs;
-use std::process::Command;
 
-use crate::tools::output;
-
-/// What the report says about this machine.
-pub struct Machine {
-    /// Processor, cores, memory.
-    pub hardware: String,
-    /// Operating system and kernel.
-    pub system: String,
-    /// Today.
-    pub date: String,
-    /// The commit that was measured, as far as git knows.
-    pub commit: String,
-    /// The load when the benchmark began.
-    pub load: String,
-}
-
-impl Machine {
-    /// This one, now.
-    pub fn describe() -> Self {
-        let cores = std::thread::available_parallelism().map_or(0, usize::from);
-        let memory = field("/proc/meminfo", "MemTotal:")
-            .split_whitespace()
-            .next()
-            .and_then(|kilobytes| kilobytes.parse::<u64>().ok())
-            .map_or(0, |kilobytes| kilobytes.div_ceil(1024 * 1024));
-        let name = field("/proc/cpuinfo", "model name");
-        let name = name.trim_start_matches([':', ' ', '\t']);
-        let os = field("/etc/os-release", "PRETTY_NAME=");
-        let kernel = read("/proc/sys/kernel/osrelease");
-        Self {
-            hardware: format!("{cores} cores of {name}, {memory} GiB of memory"),
-            system: format!("{}, Linux {}", os.trim_matches('"'), kernel.trim()),
-            date: run("date", &["--utc", "+%Y-%m-%d %H:%M UTC"]),
-            commit: run("git", &["describe", "--always", "--dirty"]),
-            load: load(),
-        }
-    }
-}
-
-impl Machine {
-    /// Whether others kept a core or more busy before the benchmark began.
-    pub fn is_busy(&self) -> bool {
-        self.load.parse::<f64>().is_ok_and(|load| load >= 1.0)
-    }
-}
-
-/// The average number of processes that ran or wanted to, over a minute.
-pub fn load() -> String {
-    read("/proc/loadavg").split(' ').next().unwrap_or("?").to_owned()
+/// The hardware, the software and the present load, as a list in Markdown.
+pub fn describe(postgres: &str) -> String {
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let memory = field("/proc/meminfo", "MemTotal:")
+        .split_whitespace()
+        .next()
+        .and_then(|kilobytes| kilobytes.parse::<u64>().ok())
+        .map_or(0, |kilobytes| kilobytes.div_ceil(1024 * 1024));
+    let name = field("/proc/cpuinfo", "model name");
+    let name = name.trim_start_matches([':', ' ', '\t']);
+    let os = field("/etc/os-release", "PRETTY_NAME=");
+    let kernel = read("/proc/sys/kernel/osrelease");
+    let load = read("/proc/loadavg");
+    format!(
+        "- {cores} cores of {name}, {memory} GiB of memory.\n\
+         - {}, Linux {}.\n\
+         - {postgres}.\n\
+         - Load average before the run: {}.",
+        os.trim_matches('"'),
+        kernel.trim(),
+        load.split(' ').next().unwrap_or("?")
+    )
 }
 
 /// What follows `key` in the first line of `path` that starts with it.
@@ -62,10 +34,4 @@ fn field(path: &str, key: &str) -> String {
 
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
-}
-
-fn run(program: &str, arguments: &[&str]) -> String {
-    let mut command = Command::new(program);
-    command.args(arguments);
-    output(command, program).unwrap_or_else(|_| "?".to_owned())
 }

@@ -15,13 +15,10 @@ use crate::tools::{Tools, output};
 use crate::workload::{Work, Workload};
 use crate::{copies, cpu};
 
-/// Runs of a statement after one that warms up.
-const TIMED_RUNS: usize = 3;
-/// Statements faster than `FAST` are run so often.
-const TIMED_FAST_RUNS: usize = 100;
-const FAST: Duration = Duration::from_millis(50);
+/// After one execution that warms up, a statement is repeated for about this time.
+const TIMED: Duration = Duration::from_millis(120);
 /// Within this, ended backends are gone and have reported.
-const SETTLE: Duration = Duration::from_millis(300);
+const SETTLE: Duration = Duration::from_millis(150);
 
 /// How long pgbench runs.
 #[derive(Clone, Copy)]
@@ -182,15 +179,18 @@ fn query(
         let timed = client.timed(sql);
         clean().and(timed)
     };
-    let (rows, warm) = once()?;
+    let (rows, _) = once()?;
     if cleanup.is_some() {
         system.servers.run_on_all("CHECKPOINT")?;
     }
-    let runs = if warm < FAST && cleanup.is_none() { TIMED_FAST_RUNS } else { TIMED_RUNS };
-    let mut times = Vec::new();
+    let most = if cleanup.is_some() { 3 } else { 999 };
+    let mut times: Vec<Duration> = Vec::new();
     let mut cpu = 0.0;
     let start = system.cpu_seconds()?;
-    for _ in 0..runs {
+    // The count is odd, so that one execution is the median.
+    while times.len().is_multiple_of(2)
+        || (times.len() < most && times.iter().sum::<Duration>() < TIMED)
+    {
         let before = if cleanup.is_some() { system.cpu_seconds()? } else { 0.0 };
         let (_, elapsed) = client.timed(sql)?;
         times.push(elapsed);
@@ -206,7 +206,7 @@ fn query(
     clean()?;
     times.sort_unstable();
     let median = milliseconds(times[times.len() / 2]);
-    let mut sample = sample(median, cpu, None, runs as f64);
+    let mut sample = sample(median, cpu, None, times.len() as f64);
     sample.wal_syncs = syncs;
     Ok((sample, rows))
 }

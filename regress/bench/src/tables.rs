@@ -206,10 +206,11 @@ pub fn placement(system: &System<'_>) -> anyhow::Result<Vec<u16>> {
 pub fn load(system: &System<'_>, keys: &Keys, events: i64) -> anyhow::Result<()> {
     let client = system.client()?;
     let last = keys.total_rows() - 1;
+    let customers = keys.total_rows() / 10;
     let key = keys.sql_of_row("i");
     client.run(&format!(
         "INSERT INTO accounts
-         SELECT {key}, abs(hashint8(i) % 100000), (abs(hashint8(i + 1)::bigint) % 1000000) / 100.0,
+         SELECT {key}, abs(hashint8(i) % {customers}), (abs(hashint8(i + 1)::bigint) % 1000000) / 100.0,
                 timestamptz '2020-01-01 00:00:00+00' + i * interval '1 minute',
                 sqrt(i::double precision), 'account number ' || i
          FROM generate_series(0::bigint, {last}) AS i"
@@ -284,9 +285,9 @@ pub fn write_copy_files(
 
 /// 10 events a key, 1000 groups, distinct times in another order than the ids.
 fn event_rows(events: i64) -> String {
-    let keys = events / 10;
+    let (keys, items) = (events / 10, events * 3 / 20);
     format!(
-        "SELECT i % {keys}, i, abs(hashint8(i) % 1000), abs(hashint8(i + 7) % 300000),
+        "SELECT i % {keys}, i, abs(hashint8(i) % 1000), abs(hashint8(i + 7) % {items}),
                 (abs(hashint8(i + 13)::bigint) % 40000) / 4.0,
                 timestamptz '2026-01-01 00:00:00+00' + (i * 7919 % {events}) * interval '1 second',
                 'payload ' || md5(i::text)

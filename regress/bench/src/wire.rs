@@ -26,8 +26,6 @@ const LAST_H: i64 = i32::MAX as i64;
 pub struct Traced {
     /// For the report.
     pub description: &'static str,
-    /// What the issue asks for.
-    pub target: Option<f64>,
     work: Traffic,
 }
 
@@ -72,24 +70,11 @@ const TRANSFER_OF_TWO: &[(&str, Key)] = &[
 
 /// Everything that is counted.
 pub const TRACED: &[Traced] = &[
-    Traced {
-        description: "point SELECT",
-        target: Some(1.0),
-        work: Traffic::Keyed(&[(SELECT, Key::Loaded(2))]),
-    },
-    Traced {
-        description: "UPDATE of one row",
-        target: Some(1.0),
-        work: Traffic::Keyed(&[(UPDATE, Key::Loaded(2))]),
-    },
-    Traced {
-        description: "INSERT of one row",
-        target: Some(1.0),
-        work: Traffic::Keyed(&[(INSERT, Key::New(2))]),
-    },
+    Traced { description: "point SELECT", work: Traffic::Keyed(&[(SELECT, Key::Loaded(2))]) },
+    Traced { description: "UPDATE of one row", work: Traffic::Keyed(&[(UPDATE, Key::Loaded(2))]) },
+    Traced { description: "INSERT of one row", work: Traffic::Keyed(&[(INSERT, Key::New(2))]) },
     Traced {
         description: "BEGIN, 2 UPDATE, INSERT, SELECT, COMMIT",
-        target: None,
         work: Traffic::Keyed(&[
             ("BEGIN", Key::None),
             (UPDATE, Key::Loaded(2)),
@@ -101,17 +86,14 @@ pub const TRACED: &[Traced] = &[
     },
     Traced {
         description: "the same between accounts of nodes 2 and 3, both together",
-        target: None,
         work: Traffic::Keyed(TRANSFER_OF_TWO),
     },
     Traced {
         description: "of that COMMIT, for each node (waits for other nodes after the last statement)",
-        target: Some(2.0),
         work: Traffic::Last(TRANSFER_OF_TWO),
     },
     Traced {
         description: "BEGIN, SELECT on node 2, SELECT on node 3, COMMIT, both nodes together",
-        target: None,
         work: Traffic::Keyed(&[
             ("BEGIN", Key::None),
             (SELECT, Key::Loaded(2)),
@@ -121,7 +103,6 @@ pub const TRACED: &[Traced] = &[
     },
     Traced {
         description: "the same with BEGIN ISOLATION LEVEL REPEATABLE READ",
-        target: None,
         work: Traffic::Keyed(&[
             ("BEGIN ISOLATION LEVEL REPEATABLE READ", Key::None),
             (SELECT, Key::Loaded(2)),
@@ -131,17 +112,14 @@ pub const TRACED: &[Traced] = &[
     },
     Traced {
         description: "count(*) over all partitions, both other nodes together",
-        target: None,
         work: Traffic::Whole { sql: "SELECT count(*) FROM events", cleanup: None },
     },
     Traced {
         description: "ORDER BY an indexed column LIMIT 20, both other nodes together",
-        target: None,
         work: Traffic::Whole { sql: "SELECT * FROM events ORDER BY ts LIMIT 20", cleanup: None },
     },
     Traced {
         description: "INSERT of 10k rows, both other nodes together",
-        target: None,
         work: Traffic::Whole {
             sql: "INSERT INTO intake SELECT * FROM source",
             cleanup: Some("TRUNCATE intake"),

@@ -2,33 +2,6 @@
 
 use crate::system::Kind;
 
-/// A ratio of ours to another system's that we aim at.
-#[derive(Clone, Copy)]
-pub enum Target {
-    /// Of throughput.
-    AtLeast(f64),
-    /// Of time.
-    AtMost(f64),
-}
-
-impl Target {
-    /// Whether `ratio` meets it.
-    pub fn is_met(self, ratio: f64) -> bool {
-        match self {
-            Self::AtLeast(bound) => ratio >= bound,
-            Self::AtMost(bound) => ratio <= bound,
-        }
-    }
-
-    /// As it stands in the report.
-    pub fn text(self) -> String {
-        match self {
-            Self::AtLeast(bound) => format!("≥ {bound}"),
-            Self::AtMost(bound) => format!("≤ {bound}"),
-        }
-    }
-}
-
 /// How a workload is run.
 pub enum Work {
     /// pgbench -M prepared with this script and so many clients; measured in
@@ -84,12 +57,6 @@ pub struct Workload {
     pub name: String,
     /// What it does, for the report.
     pub description: &'static str,
-    /// What is asked for, if anything.
-    pub targets: Vec<(Kind, Target)>,
-    /// What is asked for beside another workload on the same system, ours.
-    pub beside: Option<(&'static str, Target)>,
-    /// What Citus came to beside plain: see [`crate::reports::CITUS`].
-    pub citus: Option<f64>,
     /// What it needs.
     pub data: Data,
     /// How it is run.
@@ -97,13 +64,15 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Whether a system takes part.
+    /// Whether a system can run this workload.
     pub fn is_for(&self, kind: Kind) -> bool {
-        !(self.data == Data::Tpch && kind == Kind::Stock)
-    }
-
-    /// What is asked for beside `other`.
-    pub fn target(&self, other: Kind) -> Option<Target> {
-        self.targets.iter().find(|(kind, _)| *kind == other).map(|(_, target)| *target)
+        match (kind, &self.work) {
+            (Kind::Plain, Work::Replicated { .. }) | (Kind::Stock, Work::Planning { .. }) => false,
+            (Kind::Stock, _) => {
+                self.data != Data::Tpch
+                    && !["upsert_remote", "insert_serial"].contains(&&*self.name)
+            }
+            _ => true,
+        }
     }
 }

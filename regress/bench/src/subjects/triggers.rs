@@ -3,13 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use regress::{Session, TestCluster};
 
 /// Measures statements on a table with triggers, on three nodes beside one stock server.
-#[derive(Parser)]
-#[command(name = "triggers")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Rows that a statement changes
     #[arg(long, default_value_t = 10_000)]
     rows: u32,
@@ -76,12 +74,12 @@ const CASES: &[Case] = &[
     },
 ];
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
     let (plain, cluster) = (TestCluster::plain()?, TestCluster::up(3)?);
     let (plain, ours) = (plain.superuser(1)?, cluster.superuser(1)?);
-    prepare(&plain, &options, false)?;
-    prepare(&ours, &options, true)?;
+    prepare(&plain, options, false)?;
+    prepare(&ours, options, true)?;
     println!("{} rows; medians of {} runs.\n", options.rows, options.repetitions);
     println!(
         "| statement | trigger | ours | plain | ours/plain | ours with/without | plain with/without |"
@@ -105,7 +103,7 @@ fn main() -> anyhow::Result<()> {
             let mut times = [Vec::new(), Vec::new()];
             for _ in 0..options.repetitions {
                 for (session, times) in [&ours, &plain].into_iter().zip(&mut times) {
-                    times.push(case.time(session, &options)?);
+                    times.push(case.time(session, options)?);
                 }
             }
             let [ours, plain] = times.map(median);

@@ -7,13 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use clap::Parser;
 use regress::{Session, Shape, TestCluster, db_error};
 
 /// Measures clients of all nodes that look up rows by their key, and now and then change one.
-#[derive(Parser)]
-#[command(name = "connections")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Clients of each node
     #[arg(long, default_value_t = 200)]
     clients: u16,
@@ -47,8 +45,8 @@ struct Seen {
     failed: BTreeMap<String, u64>,
 }
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
     ensure!(options.reads > 0 && options.nodes > 0, "there have to be nodes and statements");
     let most = options.clients + options.others;
     let config = [format!("max_connections={most}"), format!("max_prepared_transactions={most}")];
@@ -59,7 +57,6 @@ fn main() -> anyhow::Result<()> {
         "CREATE TABLE t (id bigint PRIMARY KEY, v integer) WITH (distributed_by = 'id', num_parts = 24);
          INSERT INTO t SELECT i, 0 FROM generate_series(1, {ROWS}) AS i"
     ))?;
-    println!("Load of the machine when it began: {}.\n", load()?);
     let watchers: Vec<Session> =
         (1..=options.nodes).map(|node| cluster.superuser(node)).collect::<anyhow::Result<_>>()?;
     let sessions: Vec<Session> = (0..options.clients * options.nodes)
@@ -71,7 +68,7 @@ fn main() -> anyhow::Result<()> {
         let clients: Vec<_> = (0..)
             .zip(sessions)
             .map(|(at, session)| {
-                let (is_over, options) = (&is_over, &options);
+                let is_over = &is_over;
                 scope.spawn(move || work(&session, at, is_over, options))
             })
             .collect();
@@ -99,8 +96,7 @@ fn main() -> anyhow::Result<()> {
         }
         watched.map(|()| (all, most))
     })?;
-    print(&options, seen, most_between, opened(&watchers)? - before);
-    println!("\nLoad of the machine when it ended: {}.", load()?);
+    print(options, seen, most_between, opened(&watchers)? - before);
     Ok(())
 }
 
@@ -163,7 +159,9 @@ fn print(options: &Options, mut seen: Seen, most_between: i64, opened: i64) {
     println!("| max_connections | {} |", options.clients + options.others);
     println!("| sessions of other nodes on one server, at most | {most_between} |");
     println!("| sessions opened per second | {:.1} |", opened as f64 / options.seconds as f64);
-    println!("| one of so many is a transaction of two rows | {} |", options.transactions);
+    if options.transactions > 0 {
+        println!("| one of so many is a transaction of two rows | {} |", options.transactions);
+    }
     println!("| statements per second | {:.0} |", seen.took.len() as f64 / options.seconds as f64);
     println!(
         "| a statement, median, 99 %, longest | {:.2}, {:.2}, {:.0} ms |",
@@ -172,9 +170,4 @@ fn print(options: &Options, mut seen: Seen, most_between: i64, opened: i64) {
         at(1.0 - 1e-9)
     );
     println!("| statements that failed | {failed} |");
-}
-
-fn load() -> anyhow::Result<String> {
-    let text = std::fs::read_to_string("/proc/loadavg")?;
-    Ok(text.split(' ').next().unwrap_or_default().to_owned())
 }

@@ -6,16 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use bench::{HEAD, print, rate};
-use clap::Parser;
 use regress::{Session, Shape, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(180);
 const TABLE: &str = "t (id bigint PRIMARY KEY, v bigint DEFAULT 0, note text)";
 
 /// Measures three nodes with replicas beside three without.
-#[derive(Parser)]
-#[command(name = "replicas")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Rows of the table, and of a COPY
     #[arg(long, default_value_t = 500_000)]
     rows: u32,
@@ -30,8 +28,8 @@ struct Options {
     losses: u16,
 }
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
     // Two clusters: a node with replicas has all its commits wait for them.
     // The journal of replicas always waits for the disk, so the WAL has to, too.
     let durable = Shape { nodes: 3, is_plain: false, config: &["fsync=on"] };

@@ -5,15 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use regress::{Session, TestCluster};
 
 /// Measures changes of the schema: CREATE TABLE of 24 partitions beside stock
 /// PostgreSQL, many changes in a loop, two sessions at once, and how long the
 /// loss of the leader holds them up.
-#[derive(Parser)]
-#[command(name = "schema")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// CREATE TABLEs of 24 partitions that are timed
     #[arg(long, default_value_t = 10)]
     tables: u32,
@@ -34,8 +32,8 @@ struct Options {
     kills: u32,
 }
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
     println!("| what | figure |\n| --- | --- |");
     let stock = {
         let plain = TestCluster::plain()?;
@@ -65,7 +63,7 @@ fn main() -> anyhow::Result<()> {
     let each = start.elapsed() / options.changes.max(1);
     println!("| {} changes in a loop | {:.1} ms each |", options.changes, each.as_secs_f64() * 1e3);
     at_once(&cluster, options.each)?;
-    under_load(&cluster, &options)?;
+    under_load(&cluster, options)?;
     for _ in 0..options.kills {
         let (leader, other) = leader_and_other(&cluster)?;
         let wait = longest_wait(&cluster, other, || cluster.on_node("stop", leader).map(drop))?;

@@ -8,13 +8,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use clap::Parser;
 use regress::{Session, Shape, TestCluster, db_error};
 
 /// Measures tables with a log on three nodes, with every sync to disk delayed.
-#[derive(Parser)]
-#[command(name = "row_logs")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Writers beside the run with one
     #[arg(long, default_value_t = 8)]
     writers: u16,
@@ -44,12 +42,11 @@ SLOW(fsync)
 SLOW(fdatasync)
 "#;
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
     if options.sync_ms > 0 && std::env::var_os(DELAYED).is_none() {
         return with_slow_syncs(options.sync_ms);
     }
-    println!("Load of the machine when it began: {}.\n", load()?);
     println!("| what | figure |\n| --- | --- |");
     println!("| a sync takes longer by | {} ms |", options.sync_ms);
     let config = ["fsync=on", "synchronous_commit=on"];
@@ -68,13 +65,13 @@ fn main() -> anyhow::Result<()> {
         if turn > 0 {
             first.run("DROP TABLE logged; SELECT shardman.remove_log('bench')")?;
         }
-        without += per_second(&cluster, &options, &[leader], look)? / f64::from(TURNS);
+        without += per_second(&cluster, options, &[leader], look)? / f64::from(TURNS);
         first.run(
             "SELECT shardman.add_log('bench');
              CREATE TABLE logged (id integer PRIMARY KEY, v integer) WITH (replicated, log = 'bench');
              INSERT INTO logged SELECT i, 0 FROM generate_series(1, 1000) AS i",
         )?;
-        beside += per_second(&cluster, &options, &[leader], look)? / f64::from(TURNS);
+        beside += per_second(&cluster, options, &[leader], look)? / f64::from(TURNS);
     }
     println!(
         "| statements that touch no such table, per second: without any, beside one: ratio | {without:.0}, {beside:.0}: {:.2} |",
@@ -85,24 +82,23 @@ fn main() -> anyhow::Result<()> {
         format!("UPDATE logged SET v = v + 1 WHERE id = {key}")
     };
     for (name, node) in [("the leader", leader), ("another node", follower)] {
-        let one = per_second(&cluster, &options, &[node], change)?;
+        let one = per_second(&cluster, options, &[node], change)?;
         let many = vec![node; usize::from(options.writers)];
-        let many = per_second(&cluster, &options, &many, change)?;
+        let many = per_second(&cluster, options, &many, change)?;
         println!(
-            "| entries per second from {name}, 1 writer, {} writers: ratio (asked: 4) | {one:.0}, {many:.0}: {:.1} |",
+            "| entries per second from {name}, 1 writer, {} writers: ratio | {one:.0}, {many:.0}: {:.1} |",
             options.writers,
             many / one
         );
     }
     let spread: Vec<u16> = (0..options.writers).map(|client| client % 3 + 1).collect();
-    let spread = per_second(&cluster, &options, &spread, change)?;
+    let spread = per_second(&cluster, options, &spread, change)?;
     println!("| entries per second, {} writers on all nodes | {spread:.0} |", options.writers);
     let read = |_: u16, turn: u64| format!("SELECT v FROM logged WHERE id = {}", turn % 1000 + 1);
     for (name, node) in [("the leader", leader), ("another node", follower)] {
-        let strong = 1000.0 / per_second(&cluster, &options, &[node], read)?;
+        let strong = 1000.0 / per_second(&cluster, options, &[node], read)?;
         println!("| a strong read on {name} | {strong:.2} ms |");
     }
-    println!("\nLoad of the machine when it ended: {}.", load()?);
     Ok(())
 }
 
@@ -182,9 +178,4 @@ fn per_second(
         Ok::<_, anyhow::Error>((done, start.elapsed()))
     })?;
     Ok(done as f64 / took.as_secs_f64())
-}
-
-fn load() -> anyhow::Result<String> {
-    let text = std::fs::read_to_string("/proc/loadavg")?;
-    Ok(text.split(' ').next().unwrap_or_default().to_owned())
 }

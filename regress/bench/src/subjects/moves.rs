@@ -8,15 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
-use clap::Parser;
 use regress::{Session, TestCluster, db_error};
 
 /// Measures moves: how many a fourth node takes and how even they leave the nodes,
 /// how long writers pause at the switch, what a throttled copy leaves them, and how
 /// long a large partition takes beside pg_dump and psql.
-#[derive(Parser)]
-#[command(name = "moves")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Sessions that write and read meanwhile
     #[arg(long, default_value_t = 8)]
     clients: u16,
@@ -41,9 +39,8 @@ const AFTER: Duration = Duration::from_millis(500);
 /// Bytes of a row of `wide`, with its header.
 const WIDE: i64 = 216;
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
-    println!("Load of the machine when it began: {}.\n", load()?);
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
     println!("| what | figure |\n| --- | --- |");
     let cluster = TestCluster::up(3)?;
     let session = cluster.superuser(1)?;
@@ -55,12 +52,11 @@ fn main() -> anyhow::Result<()> {
          INSERT INTO b SELECT i, 1, 'w' FROM generate_series(1, {ROWS}) AS i;
          INSERT INTO c SELECT i, 'w' FROM generate_series(1, {ROWS}) AS i;"
     ))?;
-    fourth_node(&cluster, &options)?;
-    throttled(&cluster, &options)?;
+    fourth_node(&cluster, options)?;
+    throttled(&cluster, options)?;
     if options.large > 0 {
         large(&cluster, options.large)?;
     }
-    println!("\nLoad of the machine when it ended: {}.", load()?);
     Ok(())
 }
 
@@ -103,7 +99,7 @@ fn fourth_node(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
     pauses.sort_unstable();
     let (median, longest) = (pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
     println!(
-        "| longest statement of {} clients around the switch, {} moves: median, longest | {} ms, {} ms (asked: 200, 1000) |",
+        "| longest statement of {} clients around the switch, {} moves: median, longest | {} ms, {} ms |",
         options.clients,
         pauses.len(),
         median.as_millis(),
@@ -232,7 +228,8 @@ fn throttled(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
         session.run(&format!("ALTER SYSTEM SET shardman.move_rate = '{}MB'", options.rate))?;
         session.run("SELECT pg_reload_conf()")?;
     }
-    let period = Duration::from_secs(10);
+    // The period has to end before the copy does.
+    let period = Duration::try_from_secs_f64(options.throttled as f64 / options.rate as f64 / 2.0)?;
     let ((before, during), clients) = beside_clients(cluster, options.clients, || {
         let now = || SystemTime::now().duration_since(UNIX_EPOCH);
         thread::sleep(Duration::from_secs(2));
@@ -258,7 +255,7 @@ fn throttled(cluster: &TestCluster, options: &Options) -> anyhow::Result<()> {
         clients.iter().flatten().filter(within).count() as f64 / period.as_secs_f64()
     };
     println!(
-        "| statements per second before a move, and while it copies {} MB/s: part of that | {:.0}, {:.0}: {:.2} (asked: 0.7) |",
+        "| statements per second before a move, and while it copies {} MB/s: part of that | {:.0}, {:.0}: {:.2} |",
         options.rate,
         between(before),
         between(during),
@@ -321,9 +318,4 @@ fn large(cluster: &TestCluster, megabytes: i64) -> anyhow::Result<()> {
         by_move.as_secs_f64() / by_dump.as_secs_f64()
     );
     Ok(())
-}
-
-fn load() -> anyhow::Result<String> {
-    let text = std::fs::read_to_string("/proc/loadavg")?;
-    Ok(text.split(' ').next().unwrap_or_default().to_owned())
 }

@@ -4,13 +4,11 @@
 use std::time::{Duration, Instant};
 
 use bench::{HEAD, print, rate};
-use clap::Parser;
 use regress::{TestCluster, db_error};
 
 /// Measures three nodes.
-#[derive(Parser)]
-#[command(name = "keys")]
-struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Of each table
     #[arg(long, default_value_t = 200_000)]
     rows: u32,
@@ -46,8 +44,9 @@ const CHANGES: &[&str] = &[
     "SELECT shardman.replicate_table('t')",
 ];
 
-fn main() -> anyhow::Result<()> {
-    let Options { rows, seconds, repetitions } = Options::parse();
+/// Measures and prints the table.
+pub fn run(options: &Options) -> anyhow::Result<()> {
+    let Options { rows, seconds, repetitions } = *options;
     let cluster = TestCluster::up(3)?;
     let session = cluster.superuser(1)?;
     let create = |table: &str, code: &str, options: &str| {
@@ -69,6 +68,7 @@ fn main() -> anyhow::Result<()> {
     }
     session.run("DROP TABLE plain, bare, keyed, referencing")?;
 
+    println!("\n{HEAD}");
     let mut waits = vec![Vec::new(); CHANGES.len()];
     for _ in 0..repetitions {
         create("t", "", "")?;
