@@ -137,6 +137,7 @@ mod upgrading;
 mod upserts;
 mod vanished_nodes;
 mod verifying;
+mod wait_events;
 mod waiting;
 mod waiting_for_jobs;
 mod wrapper;

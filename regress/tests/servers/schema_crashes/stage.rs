@@ -5,9 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use regress::{
-    Failpoint, Moment, PausedProcess, Session, Stop, TestCluster, db_error, eventually, key_on_node,
-};
+use regress::{Failpoint, Moment, Session, Stop, TestCluster, db_error, eventually, key_on_node};
 
 use crate::schema_crashes::case::{Boundary, Case, Fault, Work};
 use crate::waiting::pause_worker;
