@@ -5,7 +5,7 @@
 use super::PACE;
 use crate::TableId;
 use crate::digits::parse_digits;
-use crate::identifier::quote_identifier;
+use crate::identifier::{Qualified, quote_identifier};
 use crate::sharding::{ColumnDefinition, TableDefinition};
 use crate::sql_text::literal;
 
@@ -136,7 +136,7 @@ impl<'a> Changes<'a> {
     }
 
     fn new_table(&self) -> String {
-        format!("{}.{}", quote_identifier(self.schema), quote_identifier(&self.table.name))
+        Qualified(self.schema, &self.table.name).to_string()
     }
 
     fn names(&self, of: &str) -> String {

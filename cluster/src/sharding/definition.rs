@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{Bound, LEAF_SCHEMA, Layout, LeafName, REMOTE_SCHEMA, SecondLevel, SequenceDefinition};
-use crate::identifier::quote_identifier;
+use crate::identifier::{Qualified, quote_identifier};
 use crate::row_log::TableLog;
 use crate::sql_text::literal;
 use crate::{NodeId, PartitionNumber, TableId};
@@ -294,7 +294,7 @@ impl TableDefinition {
 
     /// The parent, quoted and qualified.
     pub fn qualified_name(&self) -> String {
-        format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
+        Qualified(&self.schema, &self.name).to_string()
     }
 
     /// The leaves that stand on nodes of which `on` is true.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::SequenceId;
-use crate::identifier::quote_identifier;
+use crate::identifier::{Qualified, quote_identifier};
 use crate::sql_text::literal;
 
 /// A sequence's definition, as read on the coordinator.
@@ -44,7 +44,7 @@ pub struct SequenceDefinition {
 impl SequenceDefinition {
     /// The sequence's name, quoted and qualified.
     pub fn qualified_name(&self) -> String {
-        format!("{}.{}", quote_identifier(&self.schema), quote_identifier(&self.name))
+        Qualified(&self.schema, &self.name).to_string()
     }
 
     /// The statement that creates the sequence, without an owning column.

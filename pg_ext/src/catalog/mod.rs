@@ -28,7 +28,6 @@ mod user_switch;
 pub mod value_hash;
 
 pub use printable::{check_printable, check_printable_table, check_printable_views};
-pub use queries::read_latest_uncached as read_latest;
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
     forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,

@@ -30,13 +30,6 @@ pub struct Answers<T> {
     pub errors: Vec<String>,
 }
 
-impl Answers<Reply> {
-    fn read<T>(self, read: fn(&Reply) -> Result<T, Report>) -> Result<Answers<T>, Report> {
-        let answers = self.answers.iter().map(|(node, reply)| Ok((*node, read(reply)?)));
-        Ok(Answers { answers: answers.collect::<Result<_, Report>>()?, errors: self.errors })
-    }
-}
-
 impl Observers {
     /// Opens the missing connections with other nodes. An unreachable node is skipped.
     pub fn open(&mut self) {
@@ -59,13 +52,9 @@ impl Observers {
         question: &str,
         timeout: Duration,
     ) -> Result<Answers<T>, Report> {
-        self.gather(question, timeout)?.read(Reply::json)
-    }
-
-    /// Asks as [`Self::ask`] does, and returns each value as text, which is empty for NULL.
-    pub fn ask_all(&mut self, question: &str) -> Result<Answers<String>, Report> {
-        self.gather(question, STATUS_QUERY_TIMEOUT)?
-            .read(|it| Ok(it.optional()?.unwrap_or_default()))
+        let Answers { answers, errors } = self.gather(question, timeout)?;
+        let answers = answers.iter().map(|(node, reply)| Ok((*node, reply.json()?)));
+        Ok(Answers { answers: answers.collect::<Result<_, Report>>()?, errors })
     }
 
     /// Asks one node; `None` if there is no connection to it.

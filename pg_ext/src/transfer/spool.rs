@@ -53,7 +53,7 @@ impl<T: FromDatum + IntoDatum> Spool<T> {
             SetTuplestoreDestReceiverParams(dest, store, context, false, no_map, no_message);
             pg_sys::SPI_execute_extended(query.as_ptr(), &raw const options)
         });
-        Spi::check_status(status).map_err(pgrx::spi::Error::from)?;
+        Spi::check_status(status)?;
         Ok(spool)
     }
 

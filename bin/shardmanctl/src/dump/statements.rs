@@ -6,12 +6,12 @@
 use std::ops::Range;
 
 use anyhow::bail;
-use cluster::identifier::{parse_qualified_name, quote_identifier};
+use cluster::identifier::{Qualified, parse_qualified_name};
 use cluster::sql_text::{Piece, pieces};
 
 /// The one form in which the dump compares and writes the names of tables.
 pub fn qualified(schema: &str, name: &str) -> String {
-    format!("{}.{}", quote_identifier(schema), quote_identifier(name))
+    Qualified(schema, name).to_string()
 }
 
 /// A replacement for a byte range of the script.
