@@ -10,7 +10,7 @@ fn a_wait_for_another_node_has_a_name() -> anyhow::Result<()> {
     let (waiter, observer, holder) =
         (cluster.session(1)?, cluster.session(1)?, cluster.session(2)?);
     waiter.run("CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2)")?;
-    let key = regress::key_on_node(&waiter, "t", 2)?;
+    let key = regress::key_on_node(&cluster, "t", 2)?;
     waiter.run(&format!("INSERT INTO t VALUES ({key}, 0)"))?;
     let update = format!("UPDATE t SET v = v + 1 WHERE id = {key}");
     holder.run(&format!("BEGIN; {update}"))?;
