@@ -1,4 +1,5 @@
 //! `docs/reference/errors.md`: what the extension's source says of its errors.
+//! `error_advice.txt` explains those for which the source has no literal detail or hint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -156,6 +157,8 @@ const PLANNERS: [&str; 2] = ["fdw/src/router", "fdw/src/node_statement"];
 
 /// Files of `cluster` whose error types become errors of this state.
 const TYPES: [(&str, &str); 1] = [("cluster/src/sharding/options.rs", "INVALID_PARAMETER_VALUE")];
+
+const ADVICE_FILE: &str = include_str!("error_advice.txt");
 
 /// One error as the source has it.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -342,7 +345,24 @@ pub fn sources() -> Vec<(PathBuf, String)> {
     sources
 }
 
-fn print() -> String {
+/// The cause and advice of each entry of `error_advice.txt`, by its first line.
+fn explanations(text: &str) -> BTreeMap<&str, [&str; 2]> {
+    let mut entries = BTreeMap::new();
+    let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
+    let mut lines = lines.peekable();
+    while let Some(row) = lines.next() {
+        let cells = ["why: ", "do: "].map(|label| {
+            lines.next_if(|line| line.starts_with(label)).map_or("", |line| &line[label.len()..])
+        });
+        assert!(cells != ["", ""], "error_advice.txt has neither cause nor advice after: {row}");
+        assert!(entries.insert(row, cells).is_none(), "error_advice.txt repeats: {row}");
+    }
+    entries
+}
+
+/// The reference. Panics unless `advice_file` explains exactly the rows that the source does not.
+fn print(advice_file: &str) -> String {
+    let (mut unused, mut unexplained) = (explanations(advice_file), Vec::new());
     let mut named = BTreeMap::<String, BTreeSet<Message>>::new();
     for (_, source) in sources() {
         for (state, message) in errors(&source) {
@@ -376,20 +396,37 @@ fn print() -> String {
             "\n## {sqlstate}\n\n{advice}\n\n| message | why | what to do |\n| --- | --- | --- |\n"
         )
         .unwrap();
-        for Message { message, detail, hint } in messages {
+        for Message { message, mut detail, mut hint } in messages {
+            if !detail.contains(char::is_alphabetic) && !hint.contains(char::is_alphabetic) {
+                let row = format!("{sqlstate} {message}");
+                match unused.remove(row.as_str()) {
+                    Some(cells) => [detail, hint] = cells.map(str::to_owned),
+                    None => unexplained.push(row),
+                }
+            }
             let [message, detail, hint] =
                 [message, detail, hint].map(|cell| cell.replace('|', "\\|"));
             writeln!(page, "| {message} | {detail} | {hint} |").unwrap();
         }
     }
     assert!(named.is_empty(), "STATES lacks {:?}", named.keys());
+    assert!(
+        unexplained.is_empty(),
+        "these errors need a detail, a hint or an entry in error_advice.txt:\n{}",
+        unexplained.join("\n")
+    );
+    assert!(
+        unused.is_empty(),
+        "these entries of error_advice.txt match no row that lacks cause and advice:\n{}",
+        Vec::from_iter(unused.into_keys()).join("\n")
+    );
     page
 }
 
 #[test]
 fn the_reference_has_all_errors() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/errors.md");
-    let printed = print();
+    let printed = print(ADVICE_FILE);
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, &printed).unwrap();
     }
@@ -397,6 +434,18 @@ fn the_reference_has_all_errors() {
         fs::read_to_string(&path).unwrap() == printed,
         "docs/reference/errors.md is old: UPDATE_DOCS=1 bin/test unit the_reference"
     );
+}
+
+#[test]
+#[should_panic(expected = "need a detail, a hint or an entry")]
+fn a_row_without_cause_and_advice_is_refused() {
+    print("");
+}
+
+#[test]
+#[should_panic(expected = "match no row")]
+fn advice_without_a_row_is_refused() {
+    print(&format!("{ADVICE_FILE}\n08001 no such message\nwhy: It was removed."));
 }
 
 #[test]
