@@ -107,6 +107,11 @@ impl Reply {
         parse_all(&self.0)
     }
 
+    /// All rows; the text of each is freed once it is read.
+    pub fn into_rows<R: FromRow<TextRow>>(self) -> impl Iterator<Item = Result<R, Report>> {
+        self.0.into_iter().map(|row| R::read(&row, 0))
+    }
+
     /// The first value; `None` if it is NULL or there is no row.
     pub fn optional<T: FromText>(&self) -> Result<Option<T>, Report> {
         if self.is_empty() { Ok(None) } else { self.one() }

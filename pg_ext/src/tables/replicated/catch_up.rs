@@ -97,8 +97,15 @@ pub fn bring_up_to_date(
     // Images are hexadecimal digits: nothing to quote.
     let images = format!("SELECT shardman.row_images({id}, '{{{}}}')", due.join(","));
     session.ask(format!("DECLARE row_images NO SCROLL CURSOR FOR {images}").as_str())?;
-    while let Some(batch) = session.ask("FETCH row_images")?.optional::<String>()? {
-        apply_own(id, &bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch))?)?;
+    loop {
+        let batches = session.ask("FETCH 16 FROM row_images")?;
+        if batches.is_empty() {
+            break;
+        }
+        for batch in batches.into_rows::<String>() {
+            let batch = batch?;
+            apply_own(id, &bytes_of(batch.strip_prefix("\\x").unwrap_or(&batch))?)?;
+        }
     }
     session.ask("CLOSE row_images")?;
     Ok(true)

@@ -159,7 +159,7 @@ pub fn remote_rows(node: NodeId, table: ReplicatedTable) -> Result<Rows, Report>
 
 /// Parses the result of `shardman.row_hashes()`.
 pub fn read_rows(reply: Reply) -> Result<Rows, Report> {
-    Ok(reply.all()?.into_iter().map(|(image, key, hash)| (image, (key, hash))).collect())
+    reply.into_rows().map(|row| row.map(|(image, key, hash)| (image, (key, hash)))).collect()
 }
 
 /// The keys and hashes of the rows in this node's copy.
