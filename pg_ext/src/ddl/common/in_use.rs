@@ -62,7 +62,7 @@ pub fn group_is_gone(group: TableId) -> Report {
 pub fn promoted_elsewhere(at: NodeId) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("the partition has gone on from its replica on node {at}"),
+        format!("the partition has failed over to its replica on node {at}"),
     )
 }
 

@@ -100,7 +100,7 @@ fn session(
 
 /// The error for a failed access to the file with the drawn incarnation.
 pub fn incarnation_file_error(error: std::io::Error) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not enter a start of the server in a file")
+    Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not record this server's new incarnation")
         .detail(error.to_string())
 }
 

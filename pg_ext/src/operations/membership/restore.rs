@@ -142,7 +142,7 @@ fn restart(identity: Identity, decided: Option<Box<Decided>>) -> Result<(), Repo
     count_markers_as_applied()?;
     serving::end_to_serve();
     incarnation::forget_earlier().map_err(|error| {
-        Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not write this server's lives")
+        Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not write this server's incarnations")
             .detail(error.to_string())
     })?;
     log_client::ask(&Request::Restore { identity, decided })?;

@@ -17,9 +17,12 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
     let incarnation = current_incarnation();
     let remembers_incarnation = transaction.incarnation == incarnation
         || is_remembered(transaction.incarnation).map_err(|error| {
-            Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not read this server's lives")
-                .detail(error.to_string())
-                .hint("Check that the server can read shardman/lives in its data directory.")
+            Report::new(
+                PgSqlErrorCode::ERRCODE_IO_ERROR,
+                "could not read this server's incarnations",
+            )
+            .detail(error.to_string())
+            .hint("Check that the server can read shardman/lives in its data directory.")
         })?;
     // SAFETY: both read shared memory. An id that is older than the running
     // ones of its epoch is over, whatever its low 32 bits stand for now.

@@ -102,7 +102,7 @@ impl Stage {
 
     fn has_failed(&self, job: i64) -> anyhow::Result<()> {
         let (status, message) = jobs::ended(&self.cluster, job)?;
-        let reason = format!("has gone on from its replica on node {}", self.replica);
+        let reason = format!("has failed over to its replica on node {}", self.replica);
         ensure!(status == "failed" && message.contains(&reason), "{status}: {message}");
         Ok(())
     }
