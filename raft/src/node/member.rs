@@ -1,6 +1,6 @@
 //! A running member: openraft, its store and its peers.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -53,6 +53,8 @@ pub(crate) struct Member {
     pub(super) membership: tokio::sync::Mutex<()>,
     /// The background tasks; ended before Raft is, so that an orderly stop looks like no failure.
     pub(super) watchers: Mutex<Vec<JoinHandle<()>>>,
+    /// Whether the log has recorded the start of this incarnation.
+    pub(super) has_begun: AtomicBool,
 }
 
 impl Member {
@@ -103,6 +105,7 @@ impl Member {
             questions,
             membership: tokio::sync::Mutex::new(()),
             watchers: Mutex::default(),
+            has_begun: AtomicBool::new(false),
         }))
     }
 
@@ -219,8 +222,10 @@ impl Member {
         // Before that a copy of this data directory could not be told from it.
         let reached = applied.wait_for(|applied| {
             let metadata = &applied.metadata;
-            let is_known =
-                metadata.incarnation_of(me) == incarnation || metadata.node(me).is_none();
+            // A copy that has taken the node's place is fenced again by a restart until the log has its start, too.
+            let has_begun = self.has_begun.load(Ordering::Relaxed) || !metadata.has_end_of(me);
+            let is_known = (metadata.incarnation_of(me) == incarnation && has_begun)
+                || metadata.node(me).is_none();
             applied.index >= index && is_known
         });
         match tokio::time::timeout_at(deadline, reached).await {

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant as StdInstant};
 
 use cluster::NodeId;
@@ -115,7 +116,7 @@ async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
             };
             let known = applied.metadata.incarnation_of(node);
             if known == Some(incarnation) && !applied.metadata.has_end_of(node) {
-                return;
+                return member.has_begun.store(true, Ordering::Relaxed);
             }
             if !member.server.has_run(known, &announcer).await {
                 let reason = RaftError::OldCopy { node };

@@ -102,6 +102,7 @@ fn copies(stage: &mut Stage, count: u32) -> Vec<Node> {
         stage.node_mut(number).stop();
         copy(&stage.node(number).dir, &dir);
         stage.node_mut(number).resume();
+        eventually("the node is recognised", || stage.node(number).confirm().ok());
         stage.copy_of(number, dir)
     });
     copies.collect()
@@ -199,6 +200,8 @@ fn is_back(stage: &Stage) {
 fn a_copy_that_lacks_nothing_takes_the_nodes_place_with_an_empty_log() {
     let mut stage = Stage::cluster(3);
     stage.node(1).propose(MetadataCommand::ActivateNode { node: NodeId(3) }).expect("proposed");
+    // This delays the record of each start, and must not make a copy of the node.
+    stage.node_mut(3).has_read_error = true;
     replace_by_copy(&mut stage, 500);
     is_back(&stage);
     // From now on it is the node.

@@ -213,6 +213,8 @@ pub struct Node {
     pub incarnations: Vec<Incarnation>,
     /// Where its WAL has left the timeline of the server that it is a copy of.
     pub copied: Option<WalPosition>,
+    /// Whether the first read of `incarnations` after each start fails.
+    pub has_read_error: bool,
     /// It runs where nobody looks for the node.
     is_elsewhere: bool,
     thread: Option<RaftThread>,
@@ -249,14 +251,12 @@ impl Node {
         let incarnations = self.incarnations.clone();
         config.is_copy = self.copied.is_some();
         config.left = self.copied.into_iter().collect();
-        // The first read after each start fails, which must not make a copy of the node.
-        let is_readable = std::sync::atomic::AtomicBool::new(false);
-        config.remembers = Box::new(move |incarnation| {
-            match is_readable.swap(true, std::sync::atomic::Ordering::Relaxed) {
+        let is_readable = std::sync::atomic::AtomicBool::new(!self.has_read_error);
+        config.remembers =
+            Box::new(move |incarnation| match is_readable.swap(true, Ordering::Relaxed) {
                 true => Ok(incarnations.contains(&incarnation)),
                 false => Err(std::io::Error::other("too many open files")),
-            }
-        });
+            });
         config.connector = Arc::new(Plug { net: self.net.clone(), own });
         self.thread = Some(raft::spawn(config).expect("the thread starts"));
         self.events = Some(receiver);
@@ -367,6 +367,7 @@ impl Stage {
                 snapshot_after,
                 incarnations,
                 copied,
+                has_read_error: false,
                 is_elsewhere,
                 thread,
                 events,
@@ -411,6 +412,7 @@ impl Stage {
             snapshot_after: *snapshot_after,
             incarnations: incarnations.clone(),
             copied: None,
+            has_read_error: false,
             is_elsewhere: true,
             thread: None,
             events: None,
