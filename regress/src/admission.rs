@@ -48,7 +48,7 @@ pub fn wait_for_turn() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether on average at most one and a half processes for each processor are runnable, this thread aside.
+/// Whether on average at most two processes for each processor are runnable, this thread aside.
 fn has_spare_time(processors: usize) -> anyhow::Result<bool> {
     let mut others = 0;
     for _ in 0..SAMPLES {
@@ -56,7 +56,7 @@ fn has_spare_time(processors: usize) -> anyhow::Result<bool> {
         let load = std::fs::read_to_string("/proc/loadavg")?;
         others += runnable(&load).context("could not read /proc/loadavg")?.saturating_sub(1);
     }
-    Ok(2 * others <= 3 * processors * SAMPLES)
+    Ok(others <= 2 * processors * SAMPLES)
 }
 
 /// The number of runnable threads in the text of `/proc/loadavg`, such as the 3 in `0.20 0.18 0.12 3/80 11206`.
