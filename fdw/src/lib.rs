@@ -55,6 +55,6 @@ pub use transport::{
     learn_outages_from, wait_in_kernel, watch,
 };
 pub use types::{
-    TransmissionModes, all_within, base_type, equality_operator, find_within, has_names,
-    is_builtin, is_stored_as_oid, names_an_object, scalars_of,
+    TransmissionModes, all_within, base_type, equality_operator, find_inconsistent_hash,
+    find_within, has_names, is_builtin, is_stored_as_oid, names_an_object, scalars_of,
 };

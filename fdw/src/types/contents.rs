@@ -25,6 +25,34 @@ pub fn all_within(type_oid: pg_sys::Oid) -> Vec<pg_sys::Oid> {
     parts_of(base).into_iter().flatten().flat_map(all_within).chain([base]).collect()
 }
 
+/// The first scalar type within a type whose equal values may hash differently under `collation`. Only `text` and
+/// `varchar` follow a nondeterministic collation: `name` and `citext` ignore it, and `character` hashes its padding.
+#[allow(unsafe_code)]
+pub fn find_inconsistent_hash(
+    type_oid: pg_sys::Oid,
+    collation: pg_sys::Oid,
+) -> Option<pg_sys::Oid> {
+    let (base, _) = base_type(type_oid, -1);
+    let collation = match syscache::type_kind(base) {
+        pg_sys::TYPTYPE_COMPOSITE => {
+            let descriptor = PgTupleDesc::for_composite_type_by_oid(base)?;
+            let mut fields = descriptor.iter().filter(|field| !field.is_dropped());
+            return fields.find_map(|it| find_inconsistent_hash(it.atttypid, it.attcollation));
+        }
+        // SAFETY: a guarded catalogue lookup of a range type.
+        pg_sys::TYPTYPE_RANGE => unsafe { pg_sys::get_range_collation(base) },
+        _ => collation,
+    };
+    if let Some(parts) = parts_of(base) {
+        return parts.into_iter().find_map(|part| find_inconsistent_hash(part, collation));
+    }
+    let is_consistent = collation == pg_sys::InvalidOid
+        || [pg_sys::TEXTOID, pg_sys::VARCHAROID].contains(&base)
+        // SAFETY: a guarded catalogue lookup of a collation that exists.
+        || unsafe { pg_sys::get_collation_isdeterministic(collation) };
+    (!is_consistent).then_some(base)
+}
+
 /// Whether a type is a domain or contains one, at any depth.
 pub(super) fn has_domain(type_oid: pg_sys::Oid) -> bool {
     !is_builtin(type_oid)

@@ -32,3 +32,15 @@ pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report>
     }
     Ok(())
 }
+
+/// Refuses a key whose equal values could be in different partitions.
+pub fn check_key_collation(
+    column: &str,
+    type_oid: pg_sys::Oid,
+    collation: pg_sys::Oid,
+) -> Result<(), Report> {
+    let Some(culprit) = fdw::find_inconsistent_hash(type_oid, collation) else { return Ok(()) };
+    Err(Report::not_supported(format!("column \"{column}\" cannot be a distribution column"))
+        .detail(format!("Under a nondeterministic collation, equal values of type {} can have different hashes.", type_name(culprit)))
+        .hint("Use type text or varchar with that collation."))
+}

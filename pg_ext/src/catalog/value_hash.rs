@@ -13,12 +13,17 @@ pub enum ValueHash {
     Function { function: pg_sys::Oid, collation: pg_sys::Oid },
     /// By the text of this output function. The type's hash is that of an OID.
     Text { output: pg_sys::Oid, names_objects: bool },
+    /// All values get the same hash. The type's own would tell equal values apart.
+    Constant,
 }
 
 impl ValueHash {
     /// How values of a type are hashed; `None` if no hash is the same on every node.
     #[allow(unsafe_code)]
     pub fn of(type_oid: pg_sys::Oid, collation: pg_sys::Oid) -> Option<ValueHash> {
+        if fdw::find_inconsistent_hash(type_oid, collation).is_some() {
+            return Some(ValueHash::Constant);
+        }
         // SAFETY: guarded lookups of a type that exists; its cache entry is never freed.
         unsafe {
             let Some(scalar) = fdw::find_within(type_oid, &fdw::is_stored_as_oid) else {
@@ -45,6 +50,7 @@ impl ValueHash {
     #[allow(unsafe_code)]
     pub unsafe fn add(self, seed: u64, value: pg_sys::Datum) -> u64 {
         match self {
+            ValueHash::Constant => seed,
             // SAFETY: `function` is the extended hash function of the type of `value`, which is not null.
             ValueHash::Function { function, collation } => unsafe {
                 let seed = pg_sys::Datum::from(seed);

@@ -49,6 +49,7 @@ mod isolation_suite;
 mod jobs;
 mod joining;
 mod kept_plans;
+mod key_collations;
 mod key_expressions;
 mod large_objects;
 mod limits;

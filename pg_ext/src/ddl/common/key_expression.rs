@@ -11,7 +11,7 @@ use pgrx::PgRelation;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
-use crate::catalog::key_types::check_key_type;
+use crate::catalog::key_types::{check_key_collation, check_key_type};
 use crate::catalog::used_objects::casts_between_object_and_number;
 use crate::node::serving::needs_upgrade;
 
@@ -77,7 +77,10 @@ impl KeyExpression {
             let modes = fdw::TransmissionModes::enter(Some("pg_catalog, pg_temp"));
             let printed = text_of(pg_sys::deparse_expression(expression, context, false, false));
             modes.leave();
-            (pg_sys::exprType(expression), printed, numbers)
+            pg_sys::assign_expr_collations(state, expression);
+            let type_oid = pg_sys::exprType(expression);
+            check_key_collation(written, type_oid, pg_sys::exprCollation(expression))?;
+            (type_oid, printed, numbers)
         };
         numbers.sort_unstable();
         numbers.dedup();

@@ -32,7 +32,7 @@ use super::foreign_keys::{self, Taken};
 use super::replicated::create;
 use super::sequences::options::share_used_sequences;
 use super::{ranges, sequences};
-use crate::catalog::key_types::check_key_type;
+use crate::catalog::key_types::{check_key_collation, check_key_type};
 use crate::catalog::{next_table_id, read_definition, registry, relation, replica_levels};
 use crate::ddl::common::options::without_shardman_options;
 use crate::ddl::common::parse_tree::{NewRelation, strings_of};
@@ -199,8 +199,11 @@ impl CreatedTable {
     fn check_key(&self, rel: pg_sys::Oid, columns: &[String]) -> Result<(), Report> {
         let key = columns.iter().map(|column| key_column(rel, column));
         let key = key.collect::<Result<Vec<_>, _>>()?;
-        for (column, (type_oid, _)) in columns.iter().zip(&key) {
+        for (column, (type_oid, collation)) in columns.iter().zip(&key) {
             check_key_type(column, *type_oid)?;
+            if self.num_parts > 1 {
+                check_key_collation(column, *type_oid, *collation)?;
+            }
         }
         self.root.as_ref().map_or(Ok(()), |root| root.check_key(&key))
     }

@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use super::entry::{Entry, entry_of, row_of};
 use super::flush::{self, Names, Written};
 use super::key::{Column, Key, SCHEMA, as_owner, keys_of};
-use crate::catalog::key_types::check_key_type;
+use crate::catalog::key_types::{check_key_collation, check_key_type};
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries, ranges, registry, replica_levels};
 use crate::schema_change;
@@ -214,7 +214,11 @@ fn create_entry_table(mut key: Key) -> Result<(), Report> {
     let columns: Vec<_> =
         key.columns.iter().zip(names).map(|(it, name)| clause(&name, it)).collect();
     // Entries are placed by a hash, which has to be the same on every node. Enums have none.
-    let is_fit = |(_, it): &(&String, &Column)| check_key_type("", it.type_oid).is_ok();
+    let is_fit = |(_, it): &(&String, &Column)| {
+        check_key_type("", it.type_oid)
+            .and(check_key_collation("", it.type_oid, it.collation))
+            .is_ok()
+    };
     let placing: Vec<_> =
         own.iter().zip(&key.columns).filter(is_fit).map(|it| it.0.as_str()).collect();
     let (placing, parts) = match placing.is_empty() {
