@@ -185,3 +185,20 @@ pub unsafe fn begin_range_table(
         }
     }
 }
+
+/// Compresses a value by a column's `method`, in the current memory context. `None` if that saves nothing.
+///
+/// # Safety
+/// `value` is of a type that can be toasted, and not null.
+pub unsafe fn compress(value: pg_sys::Datum, method: std::ffi::c_char) -> Option<pg_sys::Datum> {
+    unsafe extern "C-unwind" {
+        /// Missing from pgrx.
+        fn toast_compress_datum(value: pg_sys::Datum, method: std::ffi::c_char) -> pg_sys::Datum;
+    }
+    // SAFETY: the value is detoasted first, as the function requires; its errors become panics here.
+    let compressed = unsafe {
+        let plain = pg_sys::pg_detoast_datum(value.cast_mut_ptr()).into();
+        pg_sys::ffi::pg_guard_ffi_boundary(|| toast_compress_datum(plain, method))
+    };
+    (!compressed.is_null()).then_some(compressed)
+}

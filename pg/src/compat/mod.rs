@@ -25,8 +25,8 @@ pub use commands::{
     truncate, truncate_guarded, was_granted,
 };
 pub use executor::{
-    begin_range_table, fire_before_delete, fire_before_update, fire_before_update_guarded,
-    forget_generated, map_to_partition, returns_old,
+    begin_range_table, compress, fire_before_delete, fire_before_update,
+    fire_before_update_guarded, forget_generated, map_to_partition, returns_old,
 };
 pub use groups::{GROUPS_ARE_ENTRIES, name_groups, spell_groups_out};
 pub use paths::{ForeignPath, join_path, members, scan_path, strategy, upper_path};

@@ -1,10 +1,14 @@
 //! Writes single rows with their index entries, as PostgreSQL's logical replication does.
 #![allow(unsafe_code)]
 
+use pgrx::PgMemoryContexts;
 use std::ptr::null_mut;
 
 use pg::compat;
 use pgrx::prelude::*;
+
+/// The size from which PostgreSQL compresses the values of an index entry.
+const LONG_VALUE_BYTES: usize = 510;
 
 /// The executor state for writing the rows of one table: a transfer target, a replica or a replicated table.
 pub struct RowExecutor {
@@ -18,6 +22,8 @@ pub struct RowExecutor {
     pub found: *mut pg_sys::TupleTableSlot,
     /// The new row.
     pub row: *mut pg_sys::TupleTableSlot,
+    /// The positions of the columns that PostgreSQL does not compress, although their values must fit a page or an index.
+    uncompressed: Vec<usize>,
 }
 
 impl RowExecutor {
@@ -42,7 +48,35 @@ impl RowExecutor {
                 || pg_sys::MakeSingleTupleTableSlot(descriptor, &raw const pg_sys::TTSOpsVirtual);
             let epq = compat::init_eval_plan_qual(estate);
             let found = pg_sys::table_slot_create(relation, null_mut());
-            RowExecutor { relation, estate, result, epq, key: slot(), found, row: slot() }
+            let is_indexed = |number| {
+                (0..(*result).ri_NumIndices as usize).any(|at| {
+                    let index = &**(*result).ri_IndexRelationInfo.add(at);
+                    index.ii_IndexAttrNumbers[..index.ii_NumIndexAttrs as usize].contains(&number)
+                })
+            };
+            let columns = compat::attributes(descriptor)
+                .iter()
+                .filter(|it| it.attlen == -1 && !it.attisdropped);
+            let uncompressed = columns
+                .filter(|it| match it.attstorage as u8 {
+                    pg_sys::TYPSTORAGE_PLAIN => {
+                        pg_sys::get_typstorage(it.atttypid) != it.attstorage
+                    }
+                    pg_sys::TYPSTORAGE_EXTERNAL => is_indexed(it.attnum),
+                    _ => false,
+                })
+                .map(|it| it.attnum as usize - 1)
+                .collect();
+            RowExecutor {
+                relation,
+                estate,
+                result,
+                epq,
+                key: slot(),
+                found,
+                row: slot(),
+                uncompressed,
+            }
         }
     }
 
@@ -74,14 +108,43 @@ impl RowExecutor {
     /// SAFETY: `row` holds the row to insert.
     pub unsafe fn insert(&mut self) {
         // SAFETY: the slot and the executor state belong to the open relation.
-        unsafe { pg_sys::ExecSimpleRelationInsert(self.result, self.estate, self.row) }
+        unsafe {
+            self.compress_long_values();
+            pg_sys::ExecSimpleRelationInsert(self.result, self.estate, self.row)
+        }
     }
 
     /// SAFETY: `found` holds the row to update, and `row` its new version.
     pub unsafe fn update(&mut self) {
         let RowExecutor { result, estate, found, row, .. } = *self;
         // SAFETY: the slots and the executor state belong to the open relation.
-        unsafe { pg_sys::ExecSimpleRelationUpdate(result, estate, &raw mut self.epq, found, row) }
+        unsafe {
+            self.compress_long_values();
+            pg_sys::ExecSimpleRelationUpdate(result, estate, &raw mut self.epq, found, row)
+        }
+    }
+
+    /// Compresses the values that may fit only so. The writer has them compressed if they are older than the column's
+    /// STORAGE, or come from another table.
+    ///
+    /// SAFETY: `row` holds a row.
+    unsafe fn compress_long_values(&self) {
+        for &at in &self.uncompressed {
+            // SAFETY: a virtual slot has all its values, and the compressed one lives until `forget_row`.
+            unsafe {
+                let value = &mut *(*self.row).tts_values.add(at);
+                if *(*self.row).tts_isnull.add(at)
+                    || pg_sys::toast_raw_datum_size(*value) < LONG_VALUE_BYTES
+                {
+                    continue;
+                }
+                let method = compat::attributes((*self.relation).rd_att)[at].attcompression;
+                let memory = (*pg_sys::MakePerTupleExprContext(self.estate)).ecxt_per_tuple_memory;
+                let compressed =
+                    PgMemoryContexts::For(memory).switch_to(|_| compat::compress(*value, method));
+                *value = compressed.unwrap_or(*value);
+            }
+        }
     }
 
     /// SAFETY: `found` holds the row to delete.

@@ -2,7 +2,7 @@
 
 use regress::TestCluster;
 
-use crate::operations::lost_disk::have_replicas;
+use crate::operations::lost_disk::{are_equal, have_replicas};
 use crate::twins::{are_refused, are_unsupported};
 
 #[test]
@@ -126,4 +126,57 @@ fn no_partition_is_chosen_by_an_oid() -> anyhow::Result<()> {
             (&format!("CREATE TABLE t {columns} WITH (distributed_by = '(r::oid)')"), "22023"),
         ],
     )
+}
+
+#[test]
+fn copies_take_a_value_that_fits_only_compressed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, admins) = (cluster.session(1)?, [cluster.superuser(1)?, cluster.superuser(2)?]);
+    admins[0].run("SELECT shardman.add_log('l')")?;
+    for (table, options) in [
+        ("r", "replicated"),
+        ("l", "replicated, log = 'l'"),
+        ("s", "distributed_by = 'k', num_parts = 2, replicas = 1"),
+    ] {
+        one.run(&format!("CREATE TABLE {table} (k int PRIMARY KEY, n int, e text, p text) WITH ({options}); CREATE INDEX ON {table} (e)"))?;
+        have_replicas(&admins.each_ref())?;
+        one.run(&format!("INSERT INTO {table} SELECT generate_series(1, 4), 0, repeat('a', 20000), repeat('b', 20000)"))?;
+        one.run(&format!(
+            "ALTER TABLE {table} ALTER e SET STORAGE EXTERNAL, ALTER p SET STORAGE PLAIN"
+        ))?;
+        one.run(&format!("UPDATE {table} SET n = 1"))?;
+        assert_eq!(
+            admins[1].integer(&format!("SELECT sum(n * length(e || p)) FROM {table}"))?,
+            160_000
+        );
+    }
+    are_equal(&admins.each_ref())?;
+    have_replicas(&admins.each_ref())
+}
+
+#[test]
+fn partitions_and_replicas_have_the_compression_of_their_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, admins) = (cluster.session(1)?, [cluster.superuser(1)?, cluster.superuser(2)?]);
+    for (statement, methods) in [
+        (
+            "CREATE TABLE t (k int PRIMARY KEY, packed text COMPRESSION pglz) WITH (distributed_by = 'k', num_parts = 2, replicas = 1)",
+            "p,p",
+        ),
+        ("ALTER TABLE t ALTER packed SET COMPRESSION default", ","),
+        (
+            "CREATE TABLE u (k int, packed text COMPRESSION pglz) WITH (distributed_by = 'k', colocate_with = 't')",
+            ",,p,p",
+        ),
+        ("ALTER TABLE u ALTER packed SET COMPRESSION default", ",,,"),
+    ] {
+        one.run(statement)?;
+        have_replicas(&admins.each_ref())?;
+        for admin in &admins {
+            let found = admin.value("SELECT string_agg(attcompression::text, ',' ORDER BY attcompression)
+                 FROM pg_attribute JOIN pg_class AS c ON c.oid = attrelid WHERE attname = 'packed' AND relkind = 'r'")?;
+            assert_eq!(found, methods, "{statement}");
+        }
+    }
+    Ok(())
 }

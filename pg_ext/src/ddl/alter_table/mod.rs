@@ -90,6 +90,8 @@ pub unsafe fn check(
                 }
                 // PostgreSQL refuses USING for remote partitions, and rebuilds unique indexes.
                 Alter::AT_AlterColumnType => foreign_leaves = ForeignLeaves::Remake,
+                // Partitions and replicas then get the method, too.
+                Alter::AT_SetCompression => foreign_leaves = ForeignLeaves::Remake,
                 _ => {}
             }
             if let Some(constraint) = compat::changes_enforcement(command) {

@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 use crate::catalog::grantors::run_attachment;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::parent_of_definition;
-use crate::catalog::{ActingAs, ranges, register_table};
+use crate::catalog::{ActingAs, queries, ranges, register_table, registry};
 use crate::ha::replicas;
 use crate::node::identity;
 use crate::partitions::created_leaf::take_default_rights;
@@ -56,6 +56,9 @@ pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     take_default_rights(&definition.qualified_name())?;
     definition.column_settings.iter().try_for_each(|sql| Spi::run(sql))?;
+    if !definition.column_settings.is_empty() {
+        inherit_compression(parent_of_definition(definition)?)?;
+    }
     let of_sequences = definition.sequences.iter().flat_map(|sequence| &sequence.attachments);
     of_sequences.into_iter().try_for_each(|sql| run_attachment(sql))?;
     let (checks, attachments) = definition.checks_and_attachments();
@@ -69,4 +72,23 @@ pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
         run_attachment(sql)?;
     }
     hidden.show()
+}
+
+/// Gives the local partitions and replicas of a sharded table its compression methods, which PostgreSQL does not pass
+/// on. A value that fits an index under one method may not fit under another.
+pub fn inherit_compression(parent: pg_sys::Oid) -> Result<(), Report> {
+    let Some(table) = registry()?.table_of(parent).map(|it| it.table_id) else { return Ok(()) };
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    let replicas: Vec<_> = replicas::replicas_of(table)?.into_iter().map(|(rel, _)| rel).collect();
+    let statements = queries::look_up_pinned::<Vec<String>>(
+        "SELECT array_agg(format('ALTER TABLE ONLY %s ALTER %I SET COMPRESSION %s', c.oid::regclass, a.attname,
+                                 CASE p.attcompression WHEN 'p' THEN 'pglz' WHEN 'l' THEN 'lz4' ELSE 'default' END))
+         FROM pg_class AS c
+              JOIN pg_attribute AS a ON a.attrelid = c.oid AND NOT a.attisdropped
+              JOIN pg_attribute AS p ON p.attrelid = $1 AND p.attname = a.attname
+         WHERE c.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree($1)) || $2)
+           AND c.relkind <> 'f' AND a.attcompression <> p.attcompression",
+        &[parent.into(), replicas.into()],
+    )?;
+    Ok(statements.iter().flatten().try_for_each(|sql| Spi::run(sql))?)
 }

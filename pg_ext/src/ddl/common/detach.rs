@@ -4,7 +4,7 @@ use cluster::ddl::ForeignLeaves;
 use pg::Report;
 use pgrx::prelude::*;
 
-use super::create_partitions::make_foreign_leaves;
+use super::create_partitions::{inherit_compression, make_foreign_leaves};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{definition_of, registry};
 use crate::ha::replicas::Following;
@@ -44,6 +44,7 @@ impl Aside {
         // Shown in any case: PostgreSQL looks for the parent of a leaf to drop.
         self.hidden.show()?;
         if self.replicas.is_some() {
+            inherit_compression(self.parent)?;
             let _own_work = OwnWork::begin();
             // The definition contains the names of the leaves, so it is read before they are dropped.
             let registry = registry()?;
