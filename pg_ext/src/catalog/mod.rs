@@ -6,6 +6,7 @@ pub mod distribution_key;
 pub mod event_triggers;
 pub mod generated;
 pub mod grantors;
+mod implied_operators;
 pub mod key_types;
 pub mod objects;
 pub mod own_work;

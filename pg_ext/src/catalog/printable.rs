@@ -10,6 +10,7 @@ use pg::{OrRaise, Report, length_checks};
 use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
+use super::implied_operators::check_implied_operators;
 use super::queries;
 
 /// Refuses a table with a misprinted expression in a constraint, default, index, policy or trigger.
@@ -118,6 +119,7 @@ pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
 unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void) -> bool {
     // SAFETY: the walker passes null or valid nodes; casts follow the tags; `context` is that of `check_printable`.
     unsafe {
+        check_implied_operators(node).or_raise();
         let is_bare_row = |it: *mut Node| {
             pgrx::is_a(it, NodeTag::T_RowExpr)
                 && (*it.cast::<pg_sys::RowExpr>()).row_format

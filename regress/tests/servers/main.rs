@@ -40,6 +40,7 @@ mod health;
 mod hidden_names;
 mod histories;
 mod idle_sessions;
+mod implied_operators;
 mod in_doubt;
 mod internal_functions;
 mod interrupts;
