@@ -63,4 +63,4 @@ pub use places::{caseless_collation, has_icu, pg_config, shardmanctl};
 pub use proxy::{Moment, Proxy, Stop};
 pub use schemas::schemas_are_equal;
 pub use session::{Answer, Session, db_error, is_refusal};
-pub use wait::eventually;
+pub use wait::{eventually, poll_slowly};

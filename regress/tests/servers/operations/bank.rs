@@ -4,25 +4,12 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster, eventually, poll_slowly};
 
 use super::server::Server;
 
 pub const BOUND: Duration = Duration::from_secs(90);
 pub const ACCOUNTS: i64 = 60;
-
-/// Like [`eventually`], for a lasting state whose check is expensive: it opens sessions or asks all nodes.
-pub fn poll_slowly<T>(
-    what: &str,
-    mut look: impl FnMut() -> anyhow::Result<Option<T>>,
-) -> anyhow::Result<T> {
-    let mut pause = Duration::ZERO;
-    eventually(what, BOUND, || {
-        std::thread::sleep(pause);
-        pause = (pause + Duration::from_millis(25)).min(Duration::from_millis(250));
-        look()
-    })
-}
 
 /// Waits until a counter has grown by `steps`. The timeout applies to each step, so no rate is required.
 pub fn grows_by(what: &str, counter: &AtomicI64, steps: i64) -> anyhow::Result<()> {
@@ -163,7 +150,7 @@ pub fn lose(
 ) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     kill()?;
-    poll_slowly("the standby has the place", || {
+    poll_slowly("the standby has the place", BOUND, || {
         standby.session()?.run(WRITE_EVERYWHERE).map(Some)
     })?;
     Ok(begun.elapsed())

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::ensure;
-use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, TestCluster, eventually, poll_slowly};
 
-use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose, poll_slowly};
+use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::{Server, stop};
 
 #[test]
@@ -71,7 +71,7 @@ fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Resul
     cluster.proxy(1).refuse_nodes(&[3]);
     let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     cluster.on_node("kill", 3)?;
-    poll_slowly("the standby has promoted itself", || {
+    poll_slowly("the standby has promoted itself", BOUND, || {
         Ok((standby.session()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
     })
 }
@@ -124,7 +124,7 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     let client = cluster.session(3)?;
     client.run("SELECT 1")?;
     cluster.on_node("pause", 3)?;
-    poll_slowly("the standby has its place", || {
+    poll_slowly("the standby has its place", BOUND, || {
         standby.session()?.run("UPDATE account SET balance = balance + 1").map(Some)
     })?;
     cluster.on_node("resume", 3)?;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use regress::{Moment, TestCluster, db_error, eventually};
+use regress::{Moment, TestCluster, db_error, eventually, poll_slowly};
 
-use super::bank::{BOUND, poll_slowly};
+use super::bank::BOUND;
 use super::waiting_commits::{Replicated, TABLE};
 
 const MADE: &str = "SELECT made FROM shardman.held_replica WHERE is_complete";
@@ -13,7 +13,7 @@ const MADE: &str = "SELECT made FROM shardman.held_replica WHERE is_complete";
 impl Replicated {
     /// Waits until a replica is in sync that was made later than the one of `made`.
     fn is_rebuilt(&self, made: &str) -> anyhow::Result<()> {
-        poll_slowly("the replica is rebuilt", || {
+        poll_slowly("the replica is rebuilt", BOUND, || {
             let mut all = Vec::new();
             for node in 1..=3 {
                 all.extend(self.cluster.session(node)?.rows(MADE)?.into_iter().flatten().flatten());
@@ -173,7 +173,7 @@ fn health_misses_replicas_of_a_schema_and_of_a_group_without_its_first_table() -
         "health() says \"{detail}\""
     );
     drop(old);
-    poll_slowly("they are there", || {
+    poll_slowly("they are there", BOUND, || {
         Ok((admin.value(&format!("SELECT ok {check}"))? == "t").then_some(()))
     })
 }

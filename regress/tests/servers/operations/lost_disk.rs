@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster, eventually, poll_slowly};
 
-use super::bank::{BOUND, poll_slowly};
+use super::bank::BOUND;
 use super::server::Erased;
 
 const NODES: u16 = 3;
@@ -15,7 +15,7 @@ const NODES: u16 = 3;
 pub fn have_replicas(sessions: &[&Session]) -> anyhow::Result<()> {
     let mut fewest = usize::MAX;
     while fewest > 0 {
-        fewest = poll_slowly("one more partition has its replicas", || {
+        fewest = poll_slowly("one more partition has its replicas", BOUND, || {
             let faults = faults_of_replicas(sessions)?;
             ensure!(faults.len() < fewest, "{}", faults.join("; "));
             Ok(Some(faults.len()))
@@ -51,7 +51,7 @@ fn faults_of_replicas(sessions: &[&Session]) -> anyhow::Result<Vec<String>> {
 
 /// Waits until all replicas are equal to their partitions.
 pub fn are_equal(sessions: &[&Session]) -> anyhow::Result<()> {
-    poll_slowly("replicas are equal to their partitions", || {
+    poll_slowly("replicas are equal to their partitions", BOUND, || {
         sessions.iter().try_for_each(|holder| compare(holder, sessions)).map(Some)
     })
 }

@@ -4,9 +4,11 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, ensure};
 use cluster::identifier::quote_identifier;
-use regress::{PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node};
+use regress::{
+    PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node, poll_slowly,
+};
 
-use super::bank::{BOUND, poll_slowly};
+use super::bank::BOUND;
 use super::server::Server;
 use crate::twins::are_refused;
 use crate::waiting::pause_worker;
@@ -379,7 +381,7 @@ fn the_only_survivor_promotes_its_replicas_when_the_cluster_is_restored() -> any
     cluster.on_node("kill", 3)?;
     drop(keeper);
     // A node that is cut off ends its sessions once.
-    poll_slowly("the survivor has no leader", || {
+    poll_slowly("the survivor has no leader", BOUND, || {
         cluster.superuser(2)?.run("SELECT shardman.restore_cluster(lost => '{1, 3}')").map(Some)
     })?;
     let two = cluster.superuser(2)?;

@@ -1,9 +1,11 @@
 //! Replicas of partitions: nodes that go on without one that is lost.
 
 use anyhow::{Context, ensure};
-use regress::{Failpoint, ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually};
+use regress::{
+    Failpoint, ODD_COLUMN, ODD_TABLE, PausedProcess, Session, TestCluster, eventually, poll_slowly,
+};
 
-use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank, poll_slowly};
+use super::bank::{ACCOUNTS, BOUND, amid_transfers, bank};
 use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
 
 #[test]
@@ -253,7 +255,7 @@ fn snapshots_do_not_wait_for_a_lost_node_whose_partitions_have_gone_on() -> anyh
     let _lost = LostDisk::of(&cluster, 3)?;
     cluster.on_node("stop", 2)?;
     cluster.on_node("start", 2)?;
-    let count = poll_slowly("a snapshot of the cluster is taken", || {
+    let count = poll_slowly("a snapshot of the cluster is taken", BOUND, || {
         cluster
             .session(1)?
             .integer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t")

@@ -1,9 +1,7 @@
 //! Restore points that are created by themselves.
 
-use std::time::Duration;
-
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster, poll_slowly};
 
 use super::bank::BOUND;
 
@@ -15,10 +13,7 @@ fn name_of(session: &Session, count: i64) -> anyhow::Result<String> {
     let name =
         format!("SELECT state::jsonb #>> '{{}}' {POINTS} ORDER BY id OFFSET {count} - 1 LIMIT 1");
     // The interval alone takes most of the usual timeout.
-    eventually("the restore point is there", 2 * BOUND, || {
-        std::thread::sleep(Duration::from_millis(500));
-        session.value(&name).map(Some)
-    })
+    poll_slowly("the restore point is there", 2 * BOUND, || session.value(&name).map(Some))
 }
 
 #[test]

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually};
+use regress::{Session, TestCluster, eventually, poll_slowly};
 
-use super::bank::{grows_by, poll_slowly};
+use super::bank::grows_by;
 use super::server::Server;
 
 const BOUND: Duration = Duration::from_secs(90);
@@ -255,7 +255,7 @@ fn all_nodes_are_recovered_to_one_instant_under_load() -> anyhow::Result<()> {
         created
     })?;
     for copy in &copies {
-        poll_slowly("the copy has come to the restore point", || {
+        poll_slowly("the copy has come to the restore point", BOUND, || {
             Ok((copy.superuser()?.value("SELECT pg_is_in_recovery()")? == "f").then_some(()))
         })?;
     }

@@ -1,9 +1,9 @@
 //! Two nodes and a server that only votes.
 
 use anyhow::{Context, ensure};
-use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually, poll_slowly};
 
-use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose, poll_slowly};
+use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 
 /// A server that belongs to no cluster yet.
 pub fn plain_server() -> anyhow::Result<TestCluster> {
@@ -47,7 +47,7 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     );
     let refused = there.failure("CREATE TABLE own (id integer PRIMARY KEY) WITH (replicated)")?;
     ensure!(refused.message().contains("is a witness"), "{refused:?}");
-    poll_slowly("all is well", || {
+    poll_slowly("all is well", BOUND, || {
         let troubles = admin.value(
             "SELECT coalesce(string_agg(detail, '; '), '') FROM shardman.health() WHERE NOT ok",
         )?;
@@ -75,7 +75,7 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
         session.run("CREATE TABLE more (id integer PRIMARY KEY) WITH (distributed_by = 'id'); DROP TABLE more")?;
     }
     let transaction = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM account; COMMIT";
-    poll_slowly("snapshots of both nodes", || {
+    poll_slowly("snapshots of both nodes", BOUND, || {
         // A failure leaves its session in the transaction.
         cluster.session(1)?.run(transaction).map(Some)
     })?;
@@ -91,7 +91,7 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     ensure!(there.integer("SELECT count(*) FROM late")? == 100);
     ensure!(there.integer("SELECT count(*) FROM copied")? == 3);
     admin.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({id}))"))?;
-    poll_slowly("it is none any more", || {
+    poll_slowly("it is none any more", BOUND, || {
         let there = Session::open(&witness.connstr(1))?;
         Ok(there.value("SELECT shardman.my_id() IS NULL")?.eq("t").then_some(()))
     })
