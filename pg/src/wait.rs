@@ -29,6 +29,7 @@ wait_events! {
     ConnectionSlot: "Waiting for a pooled session or a free connection on another node.",
     DdlApply: "Waiting for a prepared part of a schema change to be resolved.",
     DdlLock: "Waiting for the cluster's DDL lock.",
+    FollowerFlush: "Waiting for the standby and the replicas to confirm this node's commits.",
     Job: "Waiting for the next attempt at a step of a job.",
     MetadataLog: "Waiting for an answer or a new entry of the metadata log.",
     Promotion: "Waiting for this standby to be promoted.",

@@ -44,7 +44,7 @@ fn as_coordinator(gid: &Gid) -> Result<Answer, Report> {
     let outcome = outcome_here(gid.transaction)?;
     let is_committed = decision_of(gid.transaction)?.is_some();
     // A failover would undo a commit that the followers lack.
-    if is_committed && !wait::wait_for_followers(OUTCOME_FLUSH_TIMEOUT) {
+    if is_committed && !wait::wait_for_followers(OUTCOME_FLUSH_TIMEOUT)? {
         return Ok(Answer::Prepared);
     }
     // Asked last: this node stops waiting for its followers when it learns of its failover.

@@ -57,7 +57,7 @@ pub fn run(sessions: &mut Sessions) -> Result<Tally, Report> {
     if members.len() < 2 || members.iter().all(|member| member.id != identity.node_id) {
         return Ok(Tally::default());
     }
-    if !wait::wait_for_followers(RECOVERY_FLUSH_TIMEOUT) {
+    if !wait::wait_for_followers(RECOVERY_FLUSH_TIMEOUT)? {
         // If the standby were promoted, it would not know of what this pass finishes.
         return Ok(Tally { leftovers: Leftovers::Some, ..Tally::default() });
     }
@@ -149,7 +149,7 @@ impl Pass<'_> {
         let decided = if mine.is_empty() { Vec::new() } else { decisions()? };
         // A commit may have become visible since the pass began, without the followers having it.
         if mine.iter().any(|found| found.is_old)
-            && !wait::wait_for_followers(RECOVERY_FLUSH_TIMEOUT)
+            && !wait::wait_for_followers(RECOVERY_FLUSH_TIMEOUT)?
         {
             self.tally.leftovers = Leftovers::Some;
             return Ok(());

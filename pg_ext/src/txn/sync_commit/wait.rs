@@ -6,9 +6,10 @@
 
 use std::cell::Cell;
 use std::ffi::c_void;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::standby_sync::is_ours;
+use pg::wait::{WaitEvent, wait_until};
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
@@ -182,23 +183,18 @@ fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
 
 /// Waits at most `within` for the followers to have all WAL that is flushed now. Returns whether they do.
 #[allow(unsafe_code)]
-pub fn wait_for_followers(within: Duration) -> bool {
+pub fn wait_for_followers(within: Duration) -> Result<bool, Report> {
     // SAFETY: reads shared memory.
     let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
-    let begun = Instant::now();
-    while !is_safe(written) {
-        if begun.elapsed() > within {
-            return false;
-        }
-        // Poll: a standby's acknowledgement wakes only backends that wait in COMMIT.
-        std::thread::sleep(FOLLOWER_FLUSH_POLL_INTERVAL);
-    }
-    true
+    // Poll: a standby's acknowledgement wakes only backends that wait in COMMIT.
+    wait_until(WaitEvent::FollowerFlush, within, FOLLOWER_FLUSH_POLL_INTERVAL, || {
+        Ok(is_safe(written))
+    })
 }
 
 /// Fails while the followers lack flushed WAL: a commit must reach them before other nodes learn of it.
 pub fn check_followers_flushed() -> Result<(), Report> {
-    if wait_for_followers(FOLLOWER_FLUSH_TIMEOUT) {
+    if wait_for_followers(FOLLOWER_FLUSH_TIMEOUT)? {
         return Ok(());
     }
     Err(Report::new(
