@@ -93,7 +93,8 @@ pub trait ClusterMap: Sync {
     /// for a foreign table of a server that a user created.
     fn node_of_leaf(&self, relid: pg_sys::Oid) -> Result<Option<NodeId>, Report>;
 
-    /// The family of a leaf of a sharded table; `None` for other foreign tables.
+    /// The family of a leaf of a sharded table; `None` for other foreign tables. Only estimates depend on it, so an
+    /// error is left for the scan to report.
     fn family_of_leaf(&self, _relid: pg_sys::Oid) -> Option<Family> {
         None
     }
@@ -205,7 +206,7 @@ pub trait ClusterMap: Sync {
     fn latest_credentials(&self) -> Result<Vec<Credential>, Report>;
 
     /// This node, if it is in a cluster.
-    fn local_node(&self) -> Option<NodeId>;
+    fn local_node(&self) -> Result<Option<NodeId>, Report>;
 
     /// How long a node's host may be silent before its sessions are closed; `None` for the default timeout of all
     /// servers.
@@ -215,14 +216,10 @@ pub trait ClusterMap: Sync {
 
     /// Query that a fresh connection runs first, pipelined before its first
     /// statement; its one row goes to [`ClusterMap::check_handshake`].
-    fn handshake(&self, _node: NodeId) -> Option<String> {
-        None
-    }
+    fn handshake(&self, node: NodeId) -> Result<Option<String>, Report>;
 
     /// The first command for a session that was taken over from another backend of this server.
-    fn greeting(&self, _node: NodeId) -> Option<String> {
-        None
-    }
+    fn greeting(&self, node: NodeId) -> Result<String, Report>;
 
     /// Refuses a server that is not the node it should be. `row` is the answer
     /// to the handshake query.
@@ -286,4 +283,9 @@ pub(crate) fn note_end(how: Ended) {
 
 pub(crate) fn map() -> Option<&'static dyn ClusterMap> {
     MAP.get().copied()
+}
+
+/// This node, if it is in a cluster.
+pub(crate) fn local_node() -> Result<Option<NodeId>, Report> {
+    map().map_or(Ok(None), |map| map.local_node())
 }

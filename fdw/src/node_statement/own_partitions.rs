@@ -82,7 +82,7 @@ pub unsafe fn parts_of_list(query: *mut Query) -> Result<f64, Error> {
         if !is_list || !values.iter().any(is_parameter) {
             return Ok(1.0);
         }
-        let here = map.local_node();
+        let here = map.local_node()?;
         let own = map.placement(group)?.iter().filter(|node| Some(**node) == here).count();
         Ok(own.max(1) as f64)
     }

@@ -236,7 +236,7 @@ pub fn partitions(fragment: &Fragment) -> Result<(f64, f64), Error> {
         return Err(Report::internal("a fragment is planned outside of a cluster").into());
     };
     let placement = map.placement(fragment.group)?;
-    let here = map.local_node();
+    let here = map.local_node()?;
     let own = placement.iter().filter(|node| Some(**node) == here).count();
     Ok((own as f64, placement.len() as f64))
 }

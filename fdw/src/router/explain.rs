@@ -37,7 +37,7 @@ pub unsafe extern "C-unwind" fn explain(
         let here = callback(|| {
             Ok(match Running::of(node).place() {
                 Place::Here(query) => {
-                    if let Some(local) = cluster_map::map().and_then(|map| map.local_node()) {
+                    if let Some(local) = cluster_map::local_node()? {
                         show_node(es, Placement::Node(local));
                     }
                     query

@@ -105,7 +105,7 @@ pub fn destination(target: Target) -> Result<Destination, Error> {
     match target {
         Target::Node(node) => {
             let map = known_map()?;
-            Ok(to_node(map, map.endpoint(node)?))
+            to_node(map, map.endpoint(node)?)
         }
         Target::Server { server, user } => {
             let found = options::connection(server, user)?;
@@ -144,15 +144,15 @@ pub fn destination(target: Target) -> Result<Destination, Error> {
 /// The destination of a node that keeps rows for this one.
 pub fn to_supplier(node: NodeId) -> Result<Destination, Error> {
     let map = known_map()?;
-    Ok(to_node(map, map.supplier(node)?))
+    to_node(map, map.supplier(node)?)
 }
 
 fn known_map() -> Result<&'static dyn ClusterMap, Report> {
     cluster_map::map().ok_or_else(|| Report::internal("no cluster map is registered"))
 }
 
-fn to_node(map: &dyn ClusterMap, endpoint: Endpoint) -> Destination {
-    Destination {
+fn to_node(map: &dyn ClusterMap, endpoint: Endpoint) -> Result<Destination, Error> {
+    Ok(Destination {
         name: endpoint.name.as_str().into(),
         node: Some(endpoint.node),
         generation: endpoint.generation,
@@ -169,17 +169,18 @@ fn to_node(map: &dyn ClusterMap, endpoint: Endpoint) -> Destination {
             timeout: CONNECT_TIMEOUT.min(node_silence()),
             silence: node_silence(),
         },
-        handshake: map.handshake(endpoint.node),
+        handshake: map.handshake(endpoint.node)?,
         has_credential: true,
         is_kept: true,
-    }
+    })
 }
 
 /// How this node shows in `pg_stat_activity` of another.
 fn own_name() -> String {
-    match cluster_map::map().and_then(|map| map.local_node()) {
-        Some(node) => format!("shardman of node {node}"),
-        None => "shardman".to_owned(),
+    match cluster_map::local_node() {
+        Ok(Some(node)) => format!("shardman of node {node}"),
+        // A login that needs the identity has read it already.
+        Ok(None) | Err(_) => "shardman".to_owned(),
     }
 }
 

@@ -122,9 +122,7 @@ pub fn take(destination: &Destination, id: u64, wait: PoolWait) -> Result<Option
         let mut session = Session::new(id, name, Some(node), destination.generation, connection);
         session.forwarded = note.forwarded;
         *session.statements() = note.statements;
-        if let Some(command) = map.greeting(node) {
-            session.simple_detached(&command)?;
-        }
+        session.simple_detached(&map.greeting(node)?)?;
         return Ok(Some(session));
     }
     Ok(None)

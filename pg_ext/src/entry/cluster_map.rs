@@ -71,7 +71,7 @@ impl ClusterMap for Catalogs {
         let leaf = LeafName::parse(&name)?;
         let registry = registry().ok()?;
         let table = registry.table(leaf.table)?;
-        let own = self.local_node()?;
+        let own = self.local_node().ok()??;
         let placement = registry.placement(table.group_id)?;
         let here = placement.iter().position(|node| *node == own).and_then(|number| {
             let table_name = syscache::relation_name(table.rel);
@@ -207,8 +207,8 @@ impl ClusterMap for Catalogs {
         credential::credentials()
     }
 
-    fn local_node(&self) -> Option<NodeId> {
-        identity::my_identity_if_any().ok().flatten().map(|identity| identity.node_id)
+    fn local_node(&self) -> Result<Option<NodeId>, Report> {
+        Ok(identity::my_identity_if_any()?.map(|identity| identity.node_id))
     }
 
     fn longest_silence(&self) -> Option<Duration> {
@@ -229,8 +229,7 @@ impl ClusterMap for Catalogs {
         number: u32,
         participants: &[Option<NodeId>],
     ) -> Result<String, Report> {
-        // Recovery asks the coordinator that the name gives, so an unreadable identity must not count as none.
-        let coordinator = identity::my_identity_if_any()?.map_or(NodeId(0), |own| own.node_id);
+        let coordinator = self.local_node()?.unwrap_or(NodeId(0));
         let transaction =
             TransactionName { coordinator, incarnation: incarnation::current_incarnation(), xid };
         let nodes: Vec<_> = participants.iter().flatten().copied().collect();
@@ -274,25 +273,26 @@ impl ClusterMap for Catalogs {
         gate::await_settlement(gate::note_incident(), deadline - sooner)
     }
 
-    fn greeting(&self, _node: NodeId) -> Option<String> {
-        let (node, pid, start) =
-            (self.local_node()?, pg::session::process_id(), backend_slot::my_start());
-        Some(match serving::all_have(LogVersion(2)) {
+    fn greeting(&self, _node: NodeId) -> Result<String, Report> {
+        let node = identity::my_identity()?.node_id;
+        let (pid, start) = (pg::session::process_id(), backend_slot::my_start());
+        Ok(match serving::all_have(LogVersion(2)) {
             true => format!("SET {SERVE} TO '{node}', '{pid}', '{start}'"),
             false => format!("SELECT shardman.serve({node}, {pid}, {start})"),
         })
     }
 
-    fn handshake(&self, node: NodeId) -> Option<String> {
-        let identity = identity::my_identity().ok()?;
-        let system_identifier = registry().ok()?.member(node)?.system_identifier;
-        Some(format!(
-            "SELECT shardman.check_member('{}', {node}, {}), shardman.serve({}, {}, {})",
-            identity.cluster_id,
-            system_identifier.0 as i64,
-            identity.node_id,
-            pg::session::process_id(),
-            backend_slot::my_start(),
-        ))
+    fn handshake(&self, node: NodeId) -> Result<Option<String>, Report> {
+        let identity = identity::my_identity()?;
+        Ok(registry()?.member(node).map(|member| {
+            format!(
+                "SELECT shardman.check_member('{}', {node}, {}), shardman.serve({}, {}, {})",
+                identity.cluster_id,
+                member.system_identifier.0 as i64,
+                identity.node_id,
+                pg::session::process_id(),
+                backend_slot::my_start(),
+            )
+        }))
     }
 }

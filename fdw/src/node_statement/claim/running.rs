@@ -294,6 +294,7 @@ fn other_nodes_of(table: pg_sys::Oid) -> Result<Vec<NodeId>, Error> {
     let mut nodes = map.placement(group)?.to_vec();
     nodes.sort_unstable();
     nodes.dedup();
-    nodes.retain(|node| Some(*node) != map.local_node());
+    let here = map.local_node()?;
+    nodes.retain(|node| Some(*node) != here);
     Ok(nodes)
 }

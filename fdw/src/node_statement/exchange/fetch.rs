@@ -57,7 +57,7 @@ impl Incoming {
         context: pg_sys::MemoryContext,
         level: i32,
     ) -> Result<Incoming, Error> {
-        let here = cluster_map::map().and_then(|map| map.local_node());
+        let here = cluster_map::local_node()?;
         let here =
             here.ok_or_else(|| Report::internal("rows are exchanged outside of a cluster"))?;
         let mut supplies = Vec::new();

@@ -115,7 +115,7 @@ pub fn end(exchange: &str) -> Result<(), Error> {
     forget(id);
     nodes.sort_unstable();
     nodes.dedup();
-    let here = cluster_map::map().and_then(|map| map.local_node());
+    let here = cluster_map::local_node()?;
     for node in nodes.into_iter().filter(|node| Some(*node) != here) {
         let name = format!("{id:x}");
         session::for_node(node)?.query("SELECT shardman.end_exchange($1)", &[Some(&name)])?;

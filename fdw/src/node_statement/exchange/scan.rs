@@ -99,7 +99,7 @@ pub unsafe fn add_path(
         let [_, _, kept, estimate] = arguments[..] else {
             return Err(Report::internal("exchanged rows are asked for wrongly").into());
         };
-        let here = cluster_map::map().and_then(|map| map.local_node());
+        let here = cluster_map::local_node()?;
         let kept = known_text(kept).and_then(|kept| Kept::parse_all(&kept));
         let counted = kept
             .zip(here)

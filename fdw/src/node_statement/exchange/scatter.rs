@@ -194,7 +194,7 @@ unsafe fn begin(call: pg_sys::FunctionCallInfo) -> Result<*mut Scattering, Error
             functions.push(prepared);
             collations.push(collation);
         }
-        let node = cluster_map::map().and_then(|map| map.local_node());
+        let node = cluster_map::local_node()?;
         let node =
             node.ok_or_else(|| Report::internal("rows are scattered outside of a cluster"))?;
         let mut nodes = exchange.placement.clone();

@@ -87,6 +87,8 @@ struct Remote {
 /// State of one plan node.
 pub struct Running {
     fragment: Fragment,
+    /// The local node.
+    here: Option<NodeId>,
     parameters: Evaluated,
     types: Vec<pg_sys::Oid>,
     /// What the statement sees of each node.
@@ -142,6 +144,7 @@ impl Running {
             snapshot.add_scan();
             let state = Running {
                 fragment,
+                here: cluster_map::local_node()?,
                 snapshot,
                 takes_turns: false,
                 parameters: Evaluated::unwritten(node.cast(), expressions, context),
@@ -375,11 +378,10 @@ impl Running {
     /// The values that are sent, for this node's share.
     fn parameter_list(&self, flags: u32) -> pg_sys::ParamListInfo {
         let types = &self.types[..self.fragment.sent];
-        let here = cluster_map::map().and_then(|map| map.local_node());
         let all = (self.parameters.values, self.parameters.nulls);
         // SAFETY: both arrays have an entry for each value.
         unsafe {
-            let (values, nulls) = here.map_or(all, |here| self.values_for(here));
+            let (values, nulls) = self.here.map_or(all, |here| self.values_for(here));
             nested::parameters(types, values, nulls, flags)
         }
     }
@@ -439,8 +441,7 @@ impl Running {
     /// Whether rows of this node are wanted now, if there are any left. Nodes that write in order do
     /// so by their ids.
     pub fn is_turn_of_this_node(&self) -> bool {
-        let here = cluster_map::map().and_then(|map| map.local_node());
-        let comes_first = |other: NodeId| Some(other) < here;
+        let comes_first = |other: NodeId| Some(other) < self.here;
         self.fragment.writing != Writing::InOrder
             || !(self.remotes.iter().any(|remote| comes_first(remote.node))
                 || self.waiting.iter().any(|(other, _)| comes_first(*other)))

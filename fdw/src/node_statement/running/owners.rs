@@ -104,9 +104,8 @@ impl Running {
                 nodes.retain(|node| owners.contains(node));
             }
         }
-        let here = map.local_node();
-        let is_here = nodes.iter().any(|node| Some(*node) == here);
-        let others = nodes.into_iter().filter(|node| Some(*node) != here);
+        let is_here = nodes.iter().any(|node| Some(*node) == self.here);
+        let others = nodes.into_iter().filter(|node| Some(*node) != self.here);
         let share = |node| (node, Share::of(group, &placement, node));
         Ok((others.map(share).collect(), is_here))
     }
