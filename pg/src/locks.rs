@@ -36,3 +36,17 @@ pub fn unlock_object(catalog: Oid, id: Oid, mode: u32) {
     // SAFETY: the lock manager takes any OID and raises an error for an unknown mode.
     unsafe { pg_sys::UnlockDatabaseObject(catalog, id, 0, mode as i32) }
 }
+
+/// The tag of an advisory lock in this database. The locks that SQL can take have the classes 1 and 2.
+#[allow(unsafe_code)]
+pub fn advisory_tag(class: u16, first: u32, second: u32) -> pg_sys::LOCKTAG {
+    pg_sys::LOCKTAG {
+        // SAFETY: `MyDatabaseId` does not change after the process has connected.
+        locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
+        locktag_field2: first,
+        locktag_field3: second,
+        locktag_field4: class,
+        locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
+        locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
+    }
+}

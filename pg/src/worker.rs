@@ -4,7 +4,6 @@ use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster::environment::Setting;
 use pgrx::bgworkers::{
     BackgroundWorker, BackgroundWorkerBuilder, BackgroundWorkerStatus, BgWorkerStartTime,
     DynamicBackgroundWorker, SignalWakeFlags,
@@ -72,8 +71,8 @@ pub fn begin_dynamic(database: &str) -> &'static str {
 /// Gives a setting of this process a default that neither RESET nor a reload of the configuration
 /// changes.
 #[allow(unsafe_code)]
-pub fn fix_setting((name, value): Setting) {
-    let [name, value] = [name, value].map(|it| CString::new(it).expect("a constant without NUL"));
+pub fn fix_setting((name, value): (&str, &str)) {
+    let [name, value] = [name, value].map(|it| CString::new(it).expect("a setting has no NUL"));
     let (context, source) = (pg_sys::GucContext::PGC_USERSET, pg_sys::GucSource::PGC_S_OVERRIDE);
     // SAFETY: `name` and `value` are C strings, which PostgreSQL copies.
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
@@ -87,19 +86,12 @@ pub fn commit_asynchronously() {
 }
 
 /// Takes an advisory lock until this process ends, so that a worker whose launcher was lost never runs beside its
-/// successor. The locks that SQL can take have the classes 1 and 2. Called outside of a transaction.
+/// successor. Called outside of a transaction.
 #[allow(unsafe_code)]
 pub fn lock_task(class: u16, id: u32, part: u32) {
     // SAFETY: the tag outlives the call that reads it, and pgrx guards all three calls against errors.
     unsafe {
-        let tag = pg_sys::LOCKTAG {
-            locktag_field1: pg_sys::MyDatabaseId.to_u32(),
-            locktag_field2: id,
-            locktag_field3: part,
-            locktag_field4: class,
-            locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
-            locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
-        };
+        let tag = crate::locks::advisory_tag(class, id, part);
         pg_sys::StartTransactionCommand();
         pg_sys::LockAcquire(&raw const tag, pg_sys::ExclusiveLock as i32, true, false);
         pg_sys::CommitTransactionCommand();

@@ -195,14 +195,7 @@ fn take_here(locks: &[WriterLock], waits: bool) -> bool {
 fn acquire(class: u16, table: u32, key: u32, mode: u32, waits: bool) -> bool {
     // SAFETY: a complete tag; the guarded call waits, answering to cancel, or does not.
     unsafe {
-        let tag = pg_sys::LOCKTAG {
-            locktag_field1: pg_sys::MyDatabaseId.to_u32(),
-            locktag_field2: table,
-            locktag_field3: key,
-            locktag_field4: class,
-            locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
-            locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
-        };
+        let tag = pg::locks::advisory_tag(class, table, key);
         let outcome = pg_sys::LockAcquire(&raw const tag, mode as i32, false, !waits);
         outcome != pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL
     }

@@ -244,17 +244,9 @@ impl Lock {
         mode as i32
     }
 
-    #[allow(unsafe_code)]
     fn tag(self) -> pg_sys::LOCKTAG {
-        pg_sys::LOCKTAG {
-            // SAFETY: `MyDatabaseId` does not change after the backend has started.
-            locktag_field1: unsafe { pg_sys::MyDatabaseId }.to_u32(),
-            locktag_field2: (self.key >> 32) as u32,
-            locktag_field3: self.key as u32,
-            locktag_field4: if self.is_pair { TWO_NUMBERS } else { ONE_NUMBER },
-            locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
-            locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
-        }
+        let class = if self.is_pair { TWO_NUMBERS } else { ONE_NUMBER };
+        pg::locks::advisory_tag(class, (self.key >> 32) as u32, self.key as u32)
     }
 }
 
