@@ -123,7 +123,7 @@ CREATE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_
         WHILE begins <= at + rule.ahead * rule.step LOOP
             ends := begins + rule.step;
             IF ends <= begins OR made >= 10000 OR passed >= 100000 THEN
-                RAISE EXCEPTION 'subpartitions of % cannot come and go so', relid USING ERRCODE = 'invalid_parameter_value',
+                RAISE EXCEPTION 'invalid rule for the subpartitions of %', relid USING ERRCODE = 'invalid_parameter_value',
                     DETAIL = CASE WHEN ends <= begins THEN format('A step of %s does not advance from %s.', rule.step, begins)
                                   WHEN made >= 10000 THEN 'More than 10000 ranges are due.'
                                   ELSE 'The last range ended more than 100000 steps ago.' END,

@@ -59,7 +59,7 @@ fn rule(
     let refused = |detail: String| {
         Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("subpartitions of {} cannot come and go so", printed_name(rel)),
+            format!("invalid rule for the subpartitions of {}", printed_name(rel)),
         )
         .detail(detail)
     };
