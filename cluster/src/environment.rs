@@ -32,13 +32,14 @@ pub const HEX_BYTES: Setting = ("bytea_output", "hex");
 /// Internal statements choose their nodes themselves.
 pub const NO_BROADCAST: Setting = ("shardman.broadcast_ddl", "off");
 
-/// A query for the schemas in which extensions have equality operators, as a part of a search path. Printed
-/// definitions need them there: the operator of IS DISTINCT FROM has no name in the text.
+/// A query for the schemas in which extensions have equality operators, and `public` if it has any, as a part of a
+/// search path. Printed definitions need them there: the operator of IS DISTINCT FROM has no name in the text.
 pub const OPERATOR_SCHEMAS: &str = "
     SELECT pg_catalog.string_agg(DISTINCT o.oprnamespace::pg_catalog.regnamespace::pg_catalog.text, ', ')
     FROM pg_catalog.pg_operator AS o
          JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) o.oid AND d.classid OPERATOR(pg_catalog.=) o.tableoid
-    WHERE o.oprname OPERATOR(pg_catalog.=) '=' AND d.deptype OPERATOR(pg_catalog.=) 'e'
+    WHERE o.oprname OPERATOR(pg_catalog.=) '='
+      AND (d.deptype OPERATOR(pg_catalog.=) 'e' OR o.oprnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('public')::pg_catalog.oid)
       AND o.oprnamespace OPERATOR(pg_catalog.<>) 'pg_catalog'::pg_catalog.regnamespace::pg_catalog.oid";
 
 /// With these and [`SEARCH_PATH`], a value has the same text on every node, and that text is read

@@ -28,7 +28,10 @@ pub mod used_objects;
 mod user_switch;
 pub mod value_hash;
 
-pub use printable::{check_printable, check_printable_table, check_printable_views};
+pub use printable::{
+    check_printable, check_printable_indexes, check_printable_object, check_printable_table,
+    check_printable_views,
+};
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,
     forget_shard_map, init, is_installed, last_move_if_known, loaded_registry, note_written,

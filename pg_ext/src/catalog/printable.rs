@@ -13,11 +13,49 @@ use pgrx::prelude::*;
 use super::implied_operators::check_implied_operators;
 use super::queries;
 
-/// Refuses a table with a misprinted expression in a constraint, default, index, policy or trigger.
+/// Refuses a table with a misprinted expression in a constraint, default, index, policy, trigger or partition key.
 #[allow(unsafe_code)]
 pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
+    check_stored(
+        "SELECT array_agg(partexprs::text) FROM pg_partitioned_table WHERE partrelid = $1 AND partexprs IS NOT NULL",
+        rel,
+    )?;
     // SAFETY: stored expressions are analysed.
     stored_expressions(rel)?.into_iter().try_for_each(|it| unsafe { check_printable(it) })
+}
+
+/// Refuses a table with a misprinted expression in an index.
+pub fn check_printable_indexes(rel: Oid) -> Result<(), Report> {
+    check_stored(
+        "SELECT array_agg(tree::text) FROM pg_index, LATERAL (VALUES (indexprs), (indpred)) AS e(tree)
+         WHERE indrelid = $1 AND tree IS NOT NULL",
+        rel,
+    )
+}
+
+/// Refuses a view, a domain or a function in SQL with a misprinted expression.
+pub fn check_printable_object(catalog: Oid, id: Oid) -> Result<(), Report> {
+    let query = match catalog {
+        pg_sys::RelationRelationId => return check_printable_views(vec![id]),
+        pg_sys::TypeRelationId => {
+            "SELECT array_agg(conbin::text) FROM pg_constraint WHERE contypid = $1 AND conbin IS NOT NULL"
+        }
+        pg_sys::ProcedureRelationId => {
+            "SELECT array_agg(prosqlbody::text) FROM pg_proc WHERE oid = $1 AND prosqlbody IS NOT NULL"
+        }
+        _ => return Ok(()),
+    };
+    check_stored(query, id)
+}
+
+/// Checks the array of node trees that `query` reads from the catalogues for an object.
+#[allow(unsafe_code)]
+fn check_stored(query: &'static str, id: Oid) -> Result<(), Report> {
+    let trees = queries::look_up_pinned::<Vec<String>>(query, &[id.into()])?;
+    // SAFETY: the catalogues hold only analysed trees.
+    let check =
+        |tree: String| unsafe { check_printable(pg_sys::stringToNode(tree.as_pg_cstr()).cast()) };
+    trees.into_iter().flatten().try_for_each(check)
 }
 
 #[pg_extern(sql = false)]

@@ -13,15 +13,20 @@ use super::event_triggers::EventTriggers;
 use super::queries;
 
 /// Runs `work`, which executes such definitions here or sends them to other nodes with the search path.
-#[allow(unsafe_code)]
 pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    let path = queries::look_up::<String>(OPERATOR_SCHEMAS, &[])?.map(|schemas| {
-        // SAFETY: the setting's variable is a C string.
-        let own = unsafe { text_of(pg_sys::namespace_search_path) };
-        format!("{}, {schemas}", if own.trim().is_empty() { "pg_catalog" } else { &own })
-    });
+    let path = search_path()?;
     let mut settings = vec![ARRAY_NULLS, NO_BROADCAST, ("xmloption", "content")];
     settings.extend(path.as_deref().map(|path| ("search_path", path)));
     let _event_triggers = EventTriggers::pass_over();
     with_settings(&settings, work)
+}
+
+/// The current search path with the schemas of such operators; `None` if there are none.
+#[allow(unsafe_code)]
+pub fn search_path() -> Result<Option<String>, Report> {
+    Ok(queries::look_up::<String>(OPERATOR_SCHEMAS, &[])?.map(|schemas| {
+        // SAFETY: the setting's variable is a C string.
+        let own = unsafe { text_of(pg_sys::namespace_search_path) };
+        format!("{}, {schemas}", if own.trim().is_empty() { "pg_catalog" } else { &own })
+    }))
 }

@@ -11,6 +11,7 @@ use pgrx::PgRelation;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
+use crate::catalog::check_printable;
 use crate::catalog::key_types::{check_key_collation, check_key_type};
 use crate::catalog::used_objects::casts_between_object_and_number;
 use crate::node::serving::needs_upgrade;
@@ -71,6 +72,7 @@ impl KeyExpression {
                 return Err(invalid(written, UNSTABLE_CAST)
                     .hint("Distribute by the value itself, or use encode() for bytea."));
             }
+            check_printable(expression)?;
             let read = cells::<pg_sys::Var>(pg_sys::pull_vars_of_level(expression, 0));
             let numbers: Vec<_> = read.map(|column| (*column).varattno).collect();
             let context = pg_sys::deparse_context_for(pg_sys::get_rel_name(rel), rel);

@@ -15,6 +15,7 @@ use super::local::{self, Held};
 use super::{progress, publisher, receiver};
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::printed::as_printed;
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, find_catalog, queries, registry, replica_levels};
 use crate::partitions::lookup::{Leaf, leaf_of, owner_of};
@@ -117,9 +118,9 @@ pub fn align(table: TableId) -> Result<(), Report> {
     let rights = SchemaRights::borrow()?;
     for (replica, leaf) in replicas {
         let (parent, replica, finder) = (parent.to_u32(), replica.to_u32(), leaf.finder());
-        run_generated(&format!(
-            "SELECT shardman.index_differences({parent}, {replica}, '{finder}')"
-        ))?;
+        let differences =
+            format!("SELECT shardman.index_differences({parent}, {replica}, '{finder}')");
+        as_printed(|| run_generated(&differences))?;
     }
     rights.give_back()
 }

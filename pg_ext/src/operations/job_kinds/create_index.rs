@@ -15,6 +15,7 @@ use std::time::Duration;
 use cluster::TableId;
 use cluster::identifier::{Qualified, quote_identifier};
 use cluster::jobs::{IndexBuild, JobId};
+use pg::guc::with_settings;
 use pg::relation::qualified_name;
 use pg::strings::text_of;
 use pg::wait::WaitEvent;
@@ -23,11 +24,11 @@ use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use super::indexes::{Leaf, copy_of, drop_loose_index, leaves_of, loose_indexes_of, replicas_of};
-use crate::catalog::registry;
+use crate::catalog::{printed, registry};
 use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, LooseIndex, Next};
 use crate::jobs::{self, RunningTask, top_level};
-use crate::node::serving;
+use crate::node::{serving, worker};
 use crate::schema_change;
 use crate::timeouts::INDEX_BUILD_SERVING_POLL_INTERVAL;
 
@@ -128,6 +129,10 @@ impl CreateIndex {
         // A node that has just returned may lack the table, or have outdated rows. Canceling the job ends this wait.
         while !serving::is_serving() {
             wait::pause(WaitEvent::Serving, INDEX_BUILD_SERVING_POLL_INTERVAL);
+        }
+        // A concurrent build has several transactions, so the path is set for the rest of this worker's task.
+        if let Some(path) = transaction::in_transaction(printed::search_path)? {
+            worker::fix_setting(("search_path", &path));
         }
         let leaves = leaves_of(self.0.table)?;
         let there = loose_indexes_of(self.0.table)?;
@@ -245,7 +250,11 @@ impl CreateIndex {
         let name = self.0.name.as_deref().map(quote_identifier).unwrap_or_default();
         let table = qualified_name(self.parent()?);
         let definition = &self.0.definition;
-        jobs::run_as(owner, &format!("CREATE {unique}INDEX {name} ON {table} {definition}"))
+        let create = format!("CREATE {unique}INDEX {name} ON {table} {definition}");
+        // Unlike other printed definitions, this one is the user's statement, and fires event triggers.
+        let path = printed::search_path()?;
+        let path = path.as_deref().map(|path| ("search_path", path));
+        with_settings(path.as_slice(), || jobs::run_as(owner, &create))
     }
 }
 

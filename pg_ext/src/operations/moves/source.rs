@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 
 use super::leftovers::Place;
 use crate::catalog::relation::find_by_name;
-use crate::catalog::{ActingAs, queries};
+use crate::catalog::{ActingAs, check_printable_indexes, queries};
 use crate::ddl::common::in_use::group_is_gone;
 use crate::ha::replicas::replica_nodes_of;
 use crate::partitions::lookup::{Leaf, leaves, leaves_of};
@@ -95,6 +95,7 @@ pub fn describe(relocation: &Relocation) -> Result<SourceDescription, Report> {
 
 /// Must run under the pinned search path.
 fn describe_leaf(leaf: Leaf) -> Result<LeafDescription, Report> {
+    check_printable_indexes(leaf.oid)?;
     let (bytes, rows) = Spi::get_two_with_args::<i64, i64>(
         "SELECT sum(pg_table_size(c.oid))::int8,
                 sum(CASE WHEN c.reltuples >= 0 THEN c.reltuples::int8 END)::int8

@@ -21,7 +21,7 @@ use crate::catalog::objects::{
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::printed::as_printed;
 use crate::catalog::used_objects::casts_looked_up;
-use crate::catalog::{ActingAs, check_printable_views, relation};
+use crate::catalog::{ActingAs, check_printable_object, relation};
 
 /// An object, one that it needs, and the latter's kind, as `reached.sql` has it.
 pub type Need = (u32, u32, u32, u32, Option<char>);
@@ -144,8 +144,9 @@ pub fn describe(
     if objects.is_empty() {
         return Ok(Vec::new());
     }
-    let relations = objects.iter().filter(|it| it.0 == pg_sys::RelationRelationId.to_u32());
-    check_printable_views(relations.map(|it| it.1.into()).collect())?;
+    objects
+        .iter()
+        .try_for_each(|&(catalog, id)| check_printable_object(catalog.into(), id.into()))?;
     let wanted: Vec<_> = objects.iter().copied().collect();
     let described =
         read_described(&wanted)?.into_iter().map(|(catalog, id, mut object, _, rights)| {
