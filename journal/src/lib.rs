@@ -16,6 +16,8 @@ use synced::Synced;
 
 /// The size of a segment file, unless a single record needs more.
 const SEGMENT: u64 = 16 * 1024 * 1024;
+/// The extension of a segment that was begun when the file of [`Synced`] was on disk. Those of release 0.2.0 have none.
+const EXTENSION: &str = "segment";
 
 /// An open journal. No other process has it.
 #[derive(Debug)]
@@ -77,12 +79,15 @@ impl Journal {
             TryLockError::WouldBlock => OpenError::InUse,
             TryLockError::Error(error) => OpenError::Io(error),
         })?;
-        let (synced, expected) = Synced::open(dir, owner)?;
+        let files = segment_files(dir)?;
+        let is_required =
+            files.iter().any(|path| path.extension().is_some_and(|it| it == EXTENSION));
+        let (synced, expected) = Synced::open(dir, owner, is_required)?;
         let (dir, segments) = (dir.to_owned(), VecDeque::new());
         let mut journal =
             Journal { dir, owner, segments, mark: 0, complete: 1, synced, _lock: lock };
         let mut useless = Vec::new();
-        for path in journal.files()? {
+        for path in files {
             let next = journal.segments.back().map(Segment::end);
             match Segment::open(&path)? {
                 // The segment was forgotten, and a crash has undone its removal.
@@ -209,12 +214,12 @@ impl Journal {
 
     fn begin_segment(&mut self, record: &Record) -> io::Result<()> {
         let header = Header { owner: self.owner, first: self.end(), mark: self.mark };
-        let path = self.dir.join(format!("{:020}", header.first));
-        self.segments.push_back(Segment::create(
-            &path,
-            header,
-            SEGMENT.max(Segment::size(record)),
-        )?);
+        let path = self.dir.join(format!("{:020}.{EXTENSION}", header.first));
+        self.synced.sync()?;
+        let segment = Segment::create(&path, header, SEGMENT.max(Segment::size(record)))?;
+        // An empty segment that was too small for the record had the same name.
+        self.segments.retain(|it| it.path() != path);
+        self.segments.push_back(segment);
         // The file's name is to outlast a crash, too.
         File::open(&self.dir)?.sync_all()
     }
@@ -225,19 +230,19 @@ impl Journal {
             None => Ok(()),
         }
     }
+}
 
-    /// The segment files, in the order of their records.
-    fn files(&self) -> io::Result<Vec<PathBuf>> {
-        let mut files = Vec::new();
-        for entry in fs::read_dir(&self.dir)? {
-            let path = entry?.path();
-            if path.file_name().is_some_and(|name| name != "lock" && name != synced::NAME) {
-                files.push(path);
-            }
+/// The segment files, in the order of their records.
+fn segment_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.file_name().is_some_and(|name| name != "lock" && name != synced::NAME) {
+            files.push(path);
         }
-        files.sort();
-        Ok(files)
     }
+    files.sort();
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -327,8 +332,7 @@ mod tests {
     }
 
     fn segment_files(dir: &Path) -> Vec<PathBuf> {
-        let names = (1..=5).map(|first| dir.join(format!("{first:020}")));
-        names.filter(|path| path.exists()).collect()
+        super::segment_files(dir).expect("listed")
     }
 
     fn flip(path: &Path, at: u64) {
@@ -373,6 +377,30 @@ mod tests {
     }
 
     #[test]
+    fn a_journal_that_has_lost_its_record_of_syncs_is_damaged() {
+        let dir = tempfile::tempdir().expect("a directory");
+        open(dir.path()).append(&[record(Some(1), 10)]).expect("written");
+        let path = dir.path().join(synced::NAME);
+        for zeros in [32, 0] {
+            fs::write(&path, vec![0; zeros]).expect("written");
+            assert!(is_damaged(dir.path()), "{zeros} zeros");
+        }
+        fs::remove_file(path).expect("removed");
+        assert!(is_damaged(dir.path()));
+    }
+
+    #[test]
+    fn a_record_that_outgrows_an_empty_segment_is_not_removed_with_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        open(dir.path()).append(&[record(None, 10)]).expect("written");
+        let mut journal = open(dir.path());
+        journal.append(&[record(Some(1), SEGMENT as usize)]).expect("written");
+        journal.forget_before(1).expect("forgotten");
+        drop(journal);
+        assert_eq!(open(dir.path()).complete(), 2);
+    }
+
+    #[test]
     fn damage_of_an_open_journal_is_an_error_of_the_read() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut journal = open(dir.path());
@@ -386,6 +414,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         open(dir.path()).append(&[record(Some(1), 10), record(Some(2), 10)]).expect("written");
         fs::remove_file(dir.path().join(synced::NAME)).expect("removed");
+        let segment = segment_files(dir.path()).remove(0);
+        fs::rename(&segment, segment.with_extension("")).expect("renamed");
         assert_eq!(open(dir.path()).complete(), 3);
         flip(&segment_files(dir.path())[0], 60);
         assert!(is_damaged(dir.path()), "it is protected from its first opening on");

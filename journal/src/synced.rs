@@ -26,14 +26,22 @@ pub(crate) struct Synced {
 
 impl Synced {
     /// Opens the file and returns the records that it names. There are none if the journal is new,
-    /// belongs to another owner, or was written by release 0.2.0, which kept no such file.
-    pub(crate) fn open(dir: &Path, owner: u64) -> io::Result<(Synced, Option<Range<u64>>)> {
+    /// belongs to another owner, or was written by release 0.2.0, which kept no such file. If the file `is_required`, it
+    /// is damage that it is missing or empty.
+    pub(crate) fn open(
+        dir: &Path,
+        owner: u64,
+        is_required: bool,
+    ) -> io::Result<(Synced, Option<Range<u64>>)> {
         let mut options = OpenOptions::new();
         let mut file = options.read(true).write(true).create(true).open(dir.join(NAME))?;
         let mut bytes = Vec::with_capacity(SIZE);
         file.read_to_end(&mut bytes)?;
         let synced = Synced { file, owner };
         if bytes.iter().all(|byte| *byte == 0) {
+            if is_required {
+                return Err(damaged(format!("file \"{NAME}\" is missing or empty")));
+            }
             return Ok((synced, None));
         }
         if bytes.len() != SIZE || checksum(&[&bytes[..24]]) != number(&bytes, 24) {

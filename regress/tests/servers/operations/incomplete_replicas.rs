@@ -40,7 +40,7 @@ fn a_replica_with_a_damaged_journal_is_rebuilt() -> anyhow::Result<()> {
     locker.run(&format!("BEGIN; LOCK shardman_replica.{part}"))?;
     writer.run(&format!("INSERT INTO {TABLE} VALUES (2, 'MARKER')"))?;
     writer.run(&format!("INSERT INTO {TABLE} VALUES (3, 'last')"))?;
-    let segment = journal.join(format!("{:020}", 1));
+    let segment = journal.join(format!("{:020}.segment", 1));
     let find =
         |bytes: &[u8], text: &[u8]| bytes[..1 << 16].windows(text.len()).position(|it| it == text);
     eventually("the journal has them", BOUND, || Ok(find(&std::fs::read(&segment)?, b"last")))?;
