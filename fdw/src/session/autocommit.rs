@@ -12,9 +12,6 @@
 //!   that has already come;
 //! * nothing written here, no other participant.
 //!
-//! After the remote commit a cancel comes too late, and is held off until the local transaction has ended: its error
-//! would deny what was committed.
-//!
 //! For a SELECT less is at stake: a snapshot for each statement is what READ
 //! COMMITTED says, and locks that end with the statement are missed by nobody
 //! if the transaction does.
@@ -31,6 +28,7 @@ use pg::{Error, SqlState, compat, emit, session, transaction};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::exchange::finish;
+use super::late_cancel::{LateCancel, hold_off_cancel};
 use super::registry::{participants, slots};
 use super::session::{Request, start_time_portal};
 use super::slot::Slot;
@@ -228,6 +226,11 @@ impl Slot {
             };
             (notices, session.name.clone(), outcome)
         };
+        if autocommit == Autocommit::Write
+            && matches!(outcome, Ok(_) | Err(Error::OutcomeUnknown { .. }))
+        {
+            hold_off_cancel(LateCancel::Discard);
+        }
         for notice in notices {
             emit(&ErrorFields::notice(&name, notice));
         }
@@ -239,10 +242,7 @@ impl Slot {
                 self.require_transaction(request.statement);
                 return Ok(None);
             }
-            (Ok(_), Autocommit::Write) => {
-                cluster_map::note_end(Ended::OnePhase);
-                hold_off_cancel();
-            }
+            (Ok(_), Autocommit::Write) => cluster_map::note_end(Ended::OnePhase),
             // The user's cancel takes precedence over the error that it caused remotely.
             _ => check_for_interrupts(),
         }
@@ -325,32 +325,6 @@ impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         if let Ok(Some(mut session)) = self.0.try_lease() {
             session.connection.give_up("a wait for its answer was broken off");
-        }
-    }
-}
-
-thread_local! {
-    /// Cancels are held off until the transaction's end.
-    static HOLDS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Holds off cancels after the remote commit. The statement is over, as it would be after a local commit.
-fn hold_off_cancel() {
-    // SAFETY: what HOLD_CANCEL_INTERRUPTS does, balanced by `resume_cancel`,
-    // or by an error, which sets the counter to zero.
-    unsafe { pg_sys::QueryCancelHoldoffCount += 1 };
-    HOLDS.set(true);
-}
-
-/// Undoes [`hold_off_cancel`] when the transaction commits or aborts. Raises nothing.
-pub fn resume_cancel(is_commit: bool) {
-    if HOLDS.replace(false) && is_commit {
-        // SAFETY: the backend's own variables. Statements do not hold cancels
-        // off otherwise, so what is above zero is ours; no statement is running
-        // that a pending cancel could be meant for.
-        unsafe {
-            pg_sys::QueryCancelHoldoffCount = pg_sys::QueryCancelHoldoffCount.saturating_sub(1);
-            pg_sys::QueryCancelPending = 0;
         }
     }
 }

@@ -9,7 +9,7 @@ use pg::{Error, Report, callback, emit, quietly};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
-use super::{autocommit, commit, definitions, idle, pool, properties, registry, subtransaction};
+use super::{commit, definitions, idle, late_cancel, pool, properties, registry, subtransaction};
 use crate::row_triggers;
 
 /// Registers callbacks of the caches, and makes what all processes share; once, at load.
@@ -55,7 +55,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
     }
     if matches!(event, XactEvent::XACT_EVENT_COMMIT | XactEvent::XACT_EVENT_ABORT) {
         registry::forget_announced();
-        autocommit::resume_cancel(event == XactEvent::XACT_EVENT_COMMIT);
+        late_cancel::resume_cancel(event == XactEvent::XACT_EVENT_COMMIT);
         row_triggers::forget();
     }
     match event {

@@ -18,6 +18,7 @@ use pg::{Error, Report, SqlState, emit, transaction};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::exchange::{collect, collect_until};
+use super::late_cancel::{LateCancel, hold_off_cancel};
 use super::properties::{OutputStyle, user_still_exists};
 use super::registry::participants;
 use super::session::Ending;
@@ -188,6 +189,7 @@ fn await_readers_after_commit(sent: Sent) -> Result<(), Error> {
 fn commit_in_one_phase(slot: &Rc<Slot>) -> Result<(), Error> {
     let sql = "COMMIT";
     let ticket = slot.lease()?.simple(sql)?;
+    hold_off_cancel(LateCancel::Keep);
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let reply = collect_until(slot, ticket, sql, deadline).map_err(|e| match e {
         Error::ConnectionLost { node, reason } => Error::OutcomeUnknown { node, reason },

@@ -12,6 +12,7 @@ mod definitions;
 mod everywhere;
 mod exchange;
 mod idle;
+mod late_cancel;
 mod opening;
 mod pool;
 mod properties;

@@ -138,6 +138,53 @@ fn a_one_phase_commit_without_an_answer_is_of_unknown_outcome_and_not_repeated()
 }
 
 #[test]
+fn a_cancel_does_not_deny_what_another_node_has_committed() -> anyhow::Result<()> {
+    let stage = Stage::set_up()?;
+    let (write, proxy) = (stage.write(2), stage.cluster.proxy(2));
+    // At this level the answer to each commit comes with a notice.
+    let two = stage.cluster.superuser(2)?;
+    two.run("ALTER SYSTEM SET client_min_messages = debug5")?;
+    two.run("SELECT pg_reload_conf()")?;
+    let mut answers = Vec::new();
+    for (is_in_block, is_lost) in [(false, true), (false, false), (true, true), (true, false)] {
+        let session = stage.cluster.session(1)?;
+        let cancel =
+            format!("SELECT pg_cancel_backend({})", session.value("SELECT pg_backend_pid()")?);
+        session.run("SET client_min_messages = debug5")?;
+        session.run(&write)?;
+        let before = stage.value(2)?;
+        let (last, stop) = if is_in_block {
+            session.run(&format!("BEGIN; {write}"))?;
+            ("COMMIT", proxy.stop_at_exactly("COMMIT", Moment::Reply))
+        } else {
+            (write.as_str(), proxy.stop_at("SET v =", Moment::Reply))
+        };
+        let answer = std::thread::scope(|scope| {
+            let client = scope.spawn(|| session.run(last));
+            stop.wait(BOUND)?;
+            eventually("node 2 has committed", BOUND, || {
+                Ok((stage.value(2)? > before).then_some(()))
+            })?;
+            stage.cluster.session(1)?.run(&cancel)?;
+            if is_lost {
+                stop.cut()
+            } else {
+                stop.release()
+            }
+            client.join().map_err(|_| anyhow::anyhow!("the client panicked"))
+        })?;
+        answers.push(match answer {
+            Ok(()) => "committed".to_owned(),
+            Err(error) => {
+                regress::db_error(&error).context("no SQLSTATE")?.code().code().to_owned()
+            }
+        });
+    }
+    assert_eq!(answers, ["08007", "committed", "08007", "committed"]);
+    Ok(())
+}
+
+#[test]
 fn the_end_of_a_reader_does_not_fail_what_the_writer_has_committed() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
     let lock = format!("SELECT FROM t WHERE id = {} FOR UPDATE", stage.keys[2]);
