@@ -595,6 +595,28 @@ fn alter_table_leaves_to_other_nodes_only_what_is_the_same_there() -> anyhow::Re
 }
 
 #[test]
+fn making_computed_values_equal_runs_no_action_of_a_foreign_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.session(1)?;
+    one.run(
+        "CREATE TABLE r (id int PRIMARY KEY, u int UNIQUE, d int UNIQUE DEFERRABLE INITIALLY DEFERRED) WITH (replicated);
+         CREATE TABLE copied (id int PRIMARY KEY, u int REFERENCES r (u) ON UPDATE CASCADE) WITH (replicated);
+         CREATE TABLE t (id int, u int REFERENCES r (u) ON UPDATE CASCADE) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    one.run(
+        "INSERT INTO r VALUES (1, 1), (2, 2); INSERT INTO copied VALUES (1, 2);
+         INSERT INTO t SELECT g, 2 FROM generate_series(1, 20) AS g",
+    )?;
+    // Node 2 gives the referenced value to the other row.
+    let port = "current_setting('port' || repeat('', u))::int";
+    one.run(&format!("ALTER TABLE r ALTER u TYPE bigint USING u + {port} - {}", cluster.port(1)))?;
+    let rows = "SELECT concat((SELECT array_agg(u ORDER BY id) FROM r), (SELECT u FROM copied), array_agg(DISTINCT u)) FROM t";
+    assert_eq!(cluster.session(2)?.value(rows)?, "{1,2}2{2}");
+    one.run("ALTER TABLE r ADD x int DEFAULT (random() < 2)::int REFERENCES copied")?;
+    Ok(())
+}
+
+#[test]
 fn nodes_compute_no_keys_of_their_own_for_a_replicated_table() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let one = cluster.session(1)?;

@@ -433,6 +433,10 @@ impl CarriedHere {
         if let (true, Some(rel), Some(table)) = (is_new, self.table, self.carried.table) {
             sequences::align_everywhere(rel, table)?;
         }
+        // Foreign keys must neither check the values that a node has computed for itself, nor act when they are replaced.
+        if let Some(rel) = self.table.filter(|_| self.sends_rows) {
+            replicated::send_again(rel)?;
+        }
         for (table, keys) in &self.dropped {
             foreign_keys::add_defined_everywhere(*table, keys)?;
         }
@@ -440,9 +444,6 @@ impl CarriedHere {
             foreign_keys::add(rel, &self.foreign_keys)?;
             if self.replicas_follow && !replicas::can_follow(rel)? {
                 prepare_tables_for_ddl(&[rel])?;
-            }
-            if self.sends_rows {
-                replicated::send_again(rel)?;
             }
         }
         self.sequence.as_ref().map_or(Ok(()), SequenceChange::finish)
