@@ -20,9 +20,6 @@ pub struct Survey<'a> {
     pub partitions: &'a [Replicated],
     /// In-sync replica nodes that have not answered, and that the operator has not given up.
     pub unreachable: &'a [NodeId],
-    /// Other nodes that hold a replica which is wanted and which no node in sync has, or that may do so
-    /// and have not answered.
-    pub out_of_sync: &'a [NodeId],
     /// The target whose commit decisions an earlier attempt has put into the metadata log.
     pub recorded_target: Option<NodeId>,
     /// Whether the operator gives the failed node up, so that its own data will not come back.
@@ -53,7 +50,7 @@ pub enum FailoverPlan {
 /// Replicas made by hand, of tables that are to have none, are promoted wherever they are. Such
 /// tables have the guarantees of tables without replicas, and must not keep the others waiting.
 pub fn plan_failover(survey: &Survey<'_>) -> FailoverPlan {
-    let Survey { partitions, unreachable, out_of_sync, recorded_target, is_forced } = *survey;
+    let Survey { partitions, unreachable, recorded_target, is_forced } = *survey;
     let nodes: BTreeSet<NodeId> = partitions.iter().flat_map(|it| &it.replicas).copied().collect();
     let held_by = |node: NodeId| partitions.iter().filter(move |it| it.replicas.contains(&node));
     let rank = |node: &&NodeId| {
@@ -76,9 +73,10 @@ pub fn plan_failover(survey: &Survey<'_>) -> FailoverPlan {
         return FailoverPlan::WaitForReplicaNodes(unreachable.to_vec());
     }
     let Some(target) = target else { return FailoverPlan::NothingToPromote };
-    // Those partitions would stay on the failed node with commits that the target lacks. Once the target's
-    // decisions are recorded, waiting cannot prevent that any more.
-    let leaves_some = !out_of_sync.is_empty() && recorded_target.is_none();
+    // A partition whose replica is out of sync or still being built would stay on the failed node, with commits that
+    // the target lacks. Once the target's decisions are recorded, waiting cannot prevent that any more.
+    let leaves_some = recorded_target.is_none()
+        && partitions.iter().any(|it| it.wanted > 0 && it.replicas.is_empty());
     if (is_spread || is_other_target || leaves_some) && !is_forced {
         return FailoverPlan::WaitForOperator(nodes.into_iter().collect());
     }
@@ -138,13 +136,8 @@ mod tests {
     use super::*;
     use crate::{PartitionNumber, TableId};
 
-    const SURVEY: Survey<'static> = Survey {
-        partitions: &[],
-        unreachable: &[],
-        out_of_sync: &[],
-        recorded_target: None,
-        is_forced: false,
-    };
+    const SURVEY: Survey<'static> =
+        Survey { partitions: &[], unreachable: &[], recorded_target: None, is_forced: false };
 
     fn nodes(ids: &[u32]) -> Vec<NodeId> {
         ids.iter().map(|id| NodeId(*id)).collect()
@@ -174,7 +167,7 @@ mod tests {
 
     #[test]
     fn the_node_with_all_partitions_is_the_target() {
-        let partitions = &partitions(&[(&[1, 2], 2), (&[2], 1), (&[], 1)]);
+        let partitions = &partitions(&[(&[1, 2], 2), (&[2], 1), (&[], 0)]);
         assert_eq!(promoted(Survey { partitions, ..SURVEY }), (2, vec![2, 2]));
     }
 
@@ -193,9 +186,9 @@ mod tests {
     }
 
     #[test]
-    fn replicas_out_of_sync_keep_the_others_from_being_promoted() {
+    fn a_missing_replica_keeps_the_others_from_being_promoted() {
         let partitions = &partitions(&[(&[1], 1), (&[], 1)]);
-        let survey = Survey { partitions, out_of_sync: &nodes(&[2]), ..SURVEY };
+        let survey = Survey { partitions, ..SURVEY };
         assert_eq!(plan_failover(&survey), WaitForOperator(nodes(&[1])));
         assert_eq!(promoted(Survey { is_forced: true, ..survey }), (1, vec![1]));
         assert_eq!(promoted(Survey { recorded_target: Some(NodeId(1)), ..survey }), (1, vec![1]));
@@ -258,6 +251,8 @@ mod tests {
                 NothingToPromote => Vec::new(),
                 Promote { target, promotions } => {
                     prop_assert!(recorded_target.is_none_or(|recorded| recorded == target));
+                    let is_whole = partitions.iter().all(|it| it.wanted == 0 || it.replicas.contains(&target));
+                    prop_assert!(is_whole || recorded_target.is_some());
                     for place in &promotions {
                         let partition = &partitions[usize::from(place.partition.0)];
                         prop_assert!(partition.replicas.contains(&place.destination));

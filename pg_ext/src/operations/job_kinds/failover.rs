@@ -121,37 +121,9 @@ impl ReplaceNode {
         Ok(plan_failover(&Survey {
             partitions: &partitions,
             unreachable: &unreachable,
-            out_of_sync: &self.out_of_sync(metadata, &partitions)?,
             recorded_target: metadata.failover_outcome(self.node).map(|outcome| outcome.target),
             is_forced: metadata.forced_removal(self.node).is_some(),
         }))
-    }
-
-    /// Finds the nodes for [`Survey::out_of_sync`]. It asks no node if all `partitions` have their replica in sync.
-    fn out_of_sync(
-        &self,
-        metadata: &Metadata,
-        partitions: &[Replicated],
-    ) -> Result<Vec<NodeId>, Report> {
-        let lacking = partitions.iter().filter(|it| it.wanted > 0 && it.replicas.is_empty());
-        let lacking: Vec<_> = lacking.map(|it| (it.group.0, it.partition.0)).collect();
-        let mut nodes = Vec::new();
-        if lacking.is_empty() {
-            return Ok(nodes);
-        }
-        let in_sync = metadata.in_sync_replica_nodes(self.node);
-        for node in metadata.nodes().filter(|it| it.state.holds_schema()).map(|it| it.id) {
-            if node == self.node || in_sync.contains(&node) || metadata.is_given_up(node) {
-                continue;
-            }
-            let held = replicas_on(node, self.node)?;
-            if held.is_none_or(|held| {
-                held.iter().any(|(group, number, _)| lacking.contains(&(*group, *number)))
-            }) {
-                nodes.push(node);
-            }
-        }
-        Ok(nodes)
     }
 
     fn reason_to_wait(&self, plan: &FailoverPlan) -> Option<String> {

@@ -302,6 +302,29 @@ fn scattered_replicas_are_not_promoted_in_part_when_some_are_out_of_sync() -> an
 }
 
 #[test]
+fn nothing_is_promoted_while_a_partition_of_the_node_lacks_its_replica() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    // No job can build this index for a replica.
+    one.run(
+        "CREATE FUNCTION for_clients(id int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+             AS $$BEGIN PERFORM current_setting('app.is_client'); RETURN id; END$$;
+         CREATE TABLE u (id int) WITH (distributed_by = 'id', num_parts = 6);
+         CREATE INDEX ON u (for_clients(id))",
+    )?;
+    one.run("SET app.is_client = on; INSERT INTO u SELECT generate_series(1, 100)")?;
+    let admin = cluster.superuser(1)?;
+    admin.run("SELECT shardman.set_replevel('u', 1)")?;
+    cluster.on_node("kill", 3)?;
+    let job = eventually("the failover begins", BOUND, || {
+        admin.integer("SELECT id FROM shardman.cmd_log WHERE cmd_type = 'replace_node'").map(Some)
+    })?;
+    regress::jobs::says(&cluster, job, "only a part of its last commits")?;
+    restart(&cluster, 3, &one)?;
+    assert_eq!(one.integer("SELECT count(*) FROM shardman.parts WHERE node_id = 3")?, 3);
+    Ok(())
+}
+
+#[test]
 fn removing_a_node_by_force_promotes_its_replicas_first() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let remove = || {
