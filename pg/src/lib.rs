@@ -31,6 +31,7 @@ pub mod shared_memory;
 pub mod strings;
 pub mod syscache;
 pub mod transaction;
+pub mod transition;
 pub mod tuples;
 pub mod txn_local;
 pub mod wait;

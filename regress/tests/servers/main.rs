@@ -35,6 +35,7 @@ mod failures;
 mod foreign_keys;
 mod fragments;
 mod function_bodies;
+mod generated_columns;
 mod global_views;
 mod health;
 mod hidden_names;

@@ -11,10 +11,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use pg::compat::raw;
-use pg::{Report, functions};
+use pg::{Report, functions, transition};
 use pgrx::pg_sys::{self, Datum, FmgrHookEventType, FmgrInfo, FunctionCallInfo, Oid, TriggerData};
 
 use super::guarded;
+use crate::catalog::registry;
 use crate::ddl;
 use crate::node::session_kind::is_node_session;
 use crate::rpc::forwarded_settings::use_clients_styles;
@@ -107,6 +108,15 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
         if deferred::is_due(&*data) {
             return call_deferred(info, data, handler);
         }
+        if may_lack_generated_values(&*data) {
+            let captured = (*data).tg_newtable;
+            let complete = pg::callback(|| Ok(transition::with_generated(partition, captured)));
+            (*data).tg_newtable = complete;
+            let result = handler(info);
+            (*data).tg_newtable = captured;
+            guarded(|| pg_sys::tuplestore_end(complete));
+            return result;
+        }
         let Some(parent) = parent_of(partition) else { return handler(info) };
         if let Some(row) = ranges::row_if_skipped(&*data) {
             return row.into();
@@ -170,6 +180,19 @@ unsafe extern "C-unwind" fn call(info: FunctionCallInfo) -> Datum {
         };
         raw::RelationClose(table);
         result
+    }
+}
+
+/// Whether the trigger reads the rows that were inserted into a sharded table with stored generated columns.
+///
+/// SAFETY: `data` belongs to the running trigger call.
+unsafe fn may_lack_generated_values(data: &TriggerData) -> bool {
+    // SAFETY: the trigger's table is open, and this frame has no destructors.
+    unsafe {
+        !data.tg_newtable.is_null()
+            && data.tg_event == pg_sys::TRIGGER_EVENT_INSERT | pg_sys::TRIGGER_EVENT_AFTER
+            && transition::has_stored_generated(data.tg_relation)
+            && pg::callback(|| Ok(registry()?.table_of((*data.tg_relation).rd_id).is_some()))
     }
 }
 

@@ -8,11 +8,11 @@ use std::collections::{HashMap, HashSet};
 use cluster::replication::Change;
 use fdw::{ImageReader, ImageWriter, RowDigest};
 use pg::Report;
+use pg::transition::Rows;
 use pgrx::prelude::*;
 
 use super::compare::BATCH_BYTES;
 use super::initial_copy::{wait_for_prepared, wait_for_transaction};
-use super::transition::Rows;
 
 /// The rows that changes are about, and where they are.
 pub struct Found {

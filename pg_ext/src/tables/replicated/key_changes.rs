@@ -9,13 +9,13 @@ use cluster::NodeId;
 use fdw::ImageWriter;
 use pg::Report;
 use pg::compat::attributes;
+use pg::transition::Rows;
 use pgrx::prelude::*;
 
 use super::key::{Key, each_unique_index};
 use super::overlap::{self, Overlap};
 use super::partitioned_transition::Transition;
 use super::referrers;
-use super::transition::Rows;
 use crate::catalog::value_hash::ValueHash;
 
 const LOCK: pg_sys::LockTupleMode::Type = pg_sys::LockTupleMode::LockTupleNoKeyExclusive;

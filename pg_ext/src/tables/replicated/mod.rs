@@ -31,7 +31,6 @@ mod serving;
 pub mod ship;
 mod skip_locked;
 pub mod statement_locks;
-mod transition;
 pub mod unsent;
 
 pub use apply::{apply_own, is_applying};
@@ -53,5 +52,4 @@ pub use statement_locks::{
     before_statement, before_truncate, concerns, is_referential_check, needs_writer_lock,
     skip_locked_rows,
 };
-pub use transition::Rows;
 pub use unsent::{may_read_elsewhere, record_planning};

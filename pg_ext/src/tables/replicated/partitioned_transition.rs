@@ -6,11 +6,10 @@ use std::ptr::null_mut;
 use pg::Report;
 use pg::compat::{self, raw};
 use pg::routing::Routing;
+use pg::transition::{Rows, compute_generated};
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, NodeTag, Relation, Tuplestorestate};
 use pgrx::{PgBox, check_for_interrupts};
-
-use super::transition::Rows;
 
 /// The transition tables with the old and the new rows; null where there is none.
 pub type Transition = [*mut Tuplestorestate; 2];
@@ -72,6 +71,9 @@ pub unsafe fn each_partition(
                     let map = compat::map_to_partition(estate, home).as_ref();
                     map.map_or(row, |it| raw::execute_attr_map_slot(it.attrMap, row, slot))
                 });
+                if row == slot && pair[0].is_none_or(|(from, _)| from != home) {
+                    compute_generated(estate, home, row);
+                }
                 let (_, stores) = sorted
                     .entry(((*partition).rd_id.to_u32(), fates[side]))
                     .or_insert((partition, [null_mut(); 2]));

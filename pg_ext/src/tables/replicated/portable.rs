@@ -5,12 +5,12 @@
 
 use fdw::TransmissionModes;
 use pg::Report;
+use pg::transition::Rows;
 use pgrx::prelude::*;
 use pgrx::{PgMemoryContexts, PgRelation};
 
 use super::key::Key;
 use super::partitioned_transition::Transition;
-use super::transition::Rows;
 use crate::tables::portable::{Column, is_inexact};
 
 /// Checks the rows that a statement has removed and written.

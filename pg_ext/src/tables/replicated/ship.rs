@@ -14,6 +14,7 @@ use fdw::ImageWriter;
 use fdw::session::{Call, Calling, Everywhere};
 use pg::Report;
 use pg::copy_progress::CopyProgress;
+use pg::transition::Rows;
 use pgrx::prelude::*;
 
 use super::compare::{BATCH_BYTES, others};
@@ -22,7 +23,6 @@ use super::key_changes::{changes_columns, goes_in_order};
 use super::lock::lock_table;
 use super::overlap::Overlap;
 use super::partitioned_transition::Transition;
-use super::transition::Rows;
 use super::{by_content, epoch, referrers, serving};
 use crate::catalog::registry;
 use crate::node::identity;

@@ -3,6 +3,7 @@
 use cluster::replication;
 use cluster::row_log::RowLogId;
 use fdw::ImageWriter;
+use pg::transition::Rows;
 use pg::{Report, error_context};
 use pgrx::prelude::*;
 
@@ -12,9 +13,7 @@ use super::progress;
 use super::references::{Change, References, Referred};
 use crate::catalog::{ReplicatedTable, registry};
 use crate::node::identity::my_identity;
-use crate::tables::replicated::{
-    Key, Rows, all_rows, changes, end_statement, hexadecimal, present_rows,
-};
+use crate::tables::replicated::{Key, all_rows, changes, end_statement, hexadecimal, present_rows};
 
 /// Records the applied position when a write of a table begins, unless another write of it is under way.
 pub fn before(rel: pg_sys::Oid) -> Result<(), Report> {
