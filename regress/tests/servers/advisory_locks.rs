@@ -220,3 +220,36 @@ fn taking_a_lock_does_not_return_null() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_canceled_request_leaves_no_lock_on_another_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (one, other) = (cluster.session(1)?, cluster.session(1)?);
+    let cancel = format!("SELECT pg_cancel_backend({})", one.value("SELECT pg_backend_pid()")?);
+    let cancel_at = |request: &str, statement: &str| {
+        let stop = cluster.proxy(2).stop_at(request, regress::Moment::Reply);
+        std::thread::scope(|scope| {
+            let client = scope.spawn(|| one.failure(statement));
+            stop.wait(BOUND)?;
+            other.run(&cancel)?;
+            stop.release();
+            let error = client.join().expect("the client does not panic")?;
+            anyhow::ensure!(error.code().code() == "57014", "{error}");
+            Ok(())
+        })
+    };
+    let is_free = |key: i32| other.value(&format!("SELECT shardman.try_advisory_xact_lock({key})"));
+
+    cancel_at("hold_advisory_lock", "SELECT shardman.advisory_lock(1)")?;
+    let after_lock = is_free(1)?;
+    one.run(
+        "SELECT shardman.advisory_lock(2), shardman.advisory_lock(2), shardman.advisory_unlock(2)",
+    )?;
+    let held_once = cluster
+        .session(3)?
+        .integer("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objid = 2")?;
+    cancel_at("release_advisory_lock", "SELECT shardman.advisory_unlock(2)")?;
+    one.run("SELECT 1")?;
+    assert_eq!((&*after_lock, held_once, &*is_free(2)?), ("t", 1, "t"));
+    Ok(())
+}

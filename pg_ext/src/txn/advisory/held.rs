@@ -3,6 +3,9 @@
 //! A node frees a lock when it restarts or loses the session that took it. Each statement and each
 //! commit checks that enough nodes are left, and fails with 55000 if another session may have had the
 //! lock meanwhile.
+//!
+//! Another node holds a session-level lock only once, however often the session has taken it. So a release can be
+//! repeated if a cancel has left the outcome of a request unknown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -12,6 +15,7 @@ use std::time::Instant;
 use cluster::NodeId;
 use cluster::advisory::keeps_others_out;
 use fdw::session;
+use pg::guc::with_settings;
 use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
 
@@ -46,6 +50,8 @@ pub(super) struct Held {
 thread_local! {
     /// This session's locks, in the order in which they were taken.
     static HELD: RefCell<Vec<Held>> = const { RefCell::new(Vec::new()) };
+    /// Session-level locks that other nodes may still hold, although this session does not.
+    static TO_RELEASE: RefCell<Vec<(Lock, Place)>> = const { RefCell::new(Vec::new()) };
     /// The transaction of the last check, and the start of its statement.
     static CHECKED_IN: Cell<(pg_sys::LocalTransactionId, pg_sys::TimestampTz)> = const { Cell::new((0, 0)) };
     /// A lock whose loss was reported to the running transaction, which cannot commit even if it caught the error.
@@ -72,6 +78,66 @@ impl Place {
     fn answers(self) -> Result<bool, Report> {
         Ok(self.session.map_or(Ok(true), |session| session::answers(self.node, session))?)
     }
+
+    /// Whether this place holds a session-level lock that `is_meant`.
+    fn holds(self, is_meant: impl Fn(Lock) -> bool) -> bool {
+        let is_here = |held: &Held| held.level.is_none() && held.places.contains(&self);
+        HELD.with_borrow(|all| all.iter().any(|held| is_here(held) && is_meant(held.lock)))
+    }
+
+    /// Takes a session-level lock on another node, without waiting. Returns whether it was free.
+    fn hold(self, lock: Lock) -> Result<bool, Report> {
+        if self.holds(|it| it == lock) {
+            return Ok(true);
+        }
+        if TO_RELEASE.with_borrow(|all| all.contains(&(lock, self))) {
+            self.release(lock)?;
+        }
+        session::for_node(self.node)?.keep(true)?;
+        self.schedule_release(lock);
+        let is_taken = lock.call_on(self.node, "hold_advisory_lock", Some(false))?;
+        self.unschedule_release(lock);
+        if !is_taken {
+            self.free_unused_session()?;
+        }
+        Ok(is_taken)
+    }
+
+    /// Carries out a scheduled release. Returns whether the node had the lock.
+    fn release(self, lock: Lock) -> Result<bool, Report> {
+        if !self.is_open() {
+            self.unschedule_release(lock);
+            return Ok(false);
+        }
+        // The node warns if an interrupted request has not left the lock there.
+        let was_held = with_settings(&[("client_min_messages", "error")], || {
+            lock.call_on(self.node, "release_advisory_lock", None)
+        })?;
+        self.unschedule_release(lock);
+        self.free_unused_session()?;
+        Ok(was_held)
+    }
+
+    /// Has the next statement release the lock, if this one fails to.
+    fn schedule_release(self, lock: Lock) {
+        // Internal queries of this statement must not do so in the middle of a request.
+        CHECKED_IN.set(current_statement());
+        self.unschedule_release(lock);
+        TO_RELEASE.with_borrow_mut(|all| all.push((lock, self)));
+    }
+
+    fn unschedule_release(self, lock: Lock) {
+        TO_RELEASE.with_borrow_mut(|all| all.retain(|it| *it != (lock, self)));
+    }
+
+    /// Lets other clients use the session with the node, unless it may hold a lock.
+    fn free_unused_session(self) -> Result<(), Report> {
+        if !self.holds(|_| true) && TO_RELEASE.with_borrow(|all| all.iter().all(|it| it.1 != self))
+        {
+            session::for_node(self.node)?.keep(false)?;
+        }
+        Ok(())
+    }
 }
 
 impl Held {
@@ -88,38 +154,28 @@ impl Held {
 
     /// Takes a lock of the session on one more node, without waiting. Returns whether it was free.
     pub(super) fn extend_to(&mut self, node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
+        let place = Place::of(node, nodes)?;
         let is_taken = match node == nodes.me {
             true => self.lock.acquire(true, false),
-            false => self.lock.call_on(node, "hold_advisory_lock", Some(false))?,
+            false => place.hold(self.lock)?,
         };
-        if is_taken {
-            self.places.push(Place::of(node, nodes)?);
-            if node != nodes.me {
-                session::for_node(node)?.keep(true)?;
-            }
-        }
+        self.places.extend(is_taken.then_some(place));
         Ok(is_taken)
     }
 
     /// Releases a lock of the session on all nodes, even if one of them fails. Returns whether any had it.
     pub(super) fn release(self) -> Result<bool, Report> {
-        let released: Vec<_> = self.places.iter().map(|place| self.release_at(*place)).collect();
-        released.into_iter().try_fold(false, |any, one| Ok(any | one?))
-    }
-
-    fn release_at(&self, place: Place) -> Result<bool, Report> {
-        if place.session.is_none() {
-            return Ok(self.lock.release_here());
+        let mut was_held = false;
+        for place in self.places {
+            if place.session.is_none() {
+                was_held |= self.lock.release_here();
+            } else if place.holds(|it| it == self.lock) {
+                was_held = true;
+            } else {
+                place.schedule_release(self.lock);
+            }
         }
-        if !place.is_open() {
-            return Ok(false);
-        }
-        let was_held = self.lock.call_on(place.node, "release_advisory_lock", None)?;
-        let needs_session = |held: &Held| held.level.is_none() && held.places.contains(&place);
-        if !HELD.with_borrow(|all| all.iter().any(needs_session)) {
-            session::for_node(place.node)?.keep(false)?;
-        }
-        Ok(was_held)
+        Ok(release_scheduled()? | was_held)
     }
 
     fn keeps_others_out(&self, nodes: &Nodes) -> bool {
@@ -150,12 +206,20 @@ pub fn release_all() -> Result<(), Report> {
     while let Some(held) = remove_last(|held| held.level.is_none()) {
         held.release()?;
     }
-    Ok(())
+    release_scheduled().map(drop)
+}
+
+/// Carries out all scheduled releases, even if one of them fails. Returns whether any node had its lock.
+pub(super) fn release_scheduled() -> Result<bool, Report> {
+    let scheduled = TO_RELEASE.with_borrow(Vec::clone);
+    let released: Vec<_> = scheduled.into_iter().map(|(lock, place)| place.release(lock)).collect();
+    released.into_iter().try_fold(false, |any, one| Ok(any | one?))
 }
 
 /// Whether locks are to be checked before the statement goes on. Raises no error.
 pub fn is_check_due() -> bool {
-    HELD.with_borrow(|all| !all.is_empty()) && CHECKED_IN.get() != current_statement()
+    let has_none = HELD.with_borrow(Vec::is_empty) && TO_RELEASE.with_borrow(Vec::is_empty);
+    !has_none && CHECKED_IN.get() != current_statement()
 }
 
 /// Fails if a lock is lost. Once in a transaction it also takes locks of the session again on nodes that
@@ -164,6 +228,10 @@ pub fn check_locks() -> Result<(), Report> {
     let (transaction, _) = CHECKED_IN.replace(current_statement());
     let Some(nodes) = Nodes::now()? else { return Ok(()) };
     check(&nodes, false)?;
+    // At higher isolation levels a transaction can use only the nodes of its snapshot.
+    if transaction::isolation() < pg_sys::XACT_REPEATABLE_READ {
+        release_scheduled()?;
+    }
     if transaction != compat::local_transaction_id() {
         restore_places(&nodes)?;
     }

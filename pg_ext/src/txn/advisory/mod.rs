@@ -80,7 +80,8 @@ fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
 #[pg_extern(sql = false)]
 fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
-    held::remove(lock).map_or_else(|| Ok(lock.release_here()), Held::release).or_raise()
+    let not_held = || held::release_scheduled().map(|_| lock.release_here());
+    held::remove(lock).map_or_else(not_held, Held::release).or_raise()
 }
 
 #[allow(unsafe_code)]
