@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{StorageParameter, separate_options};
 use pg::relation::{owner_name, owner_of, printed_name, qualified_name};
-use pg::{OrRaise, Report, locks, rows, session, syscache};
+use pg::{OrRaise, Report, locks, query, rows, session, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::objects::with_system_names;
 use crate::catalog::own_work::OwnWork;
-use crate::catalog::{ActingAs, find_catalog, queries, registry};
+use crate::catalog::{ActingAs, find_catalog, owned_sequences, queries, registry};
 use crate::ddl::common::dependents;
 use crate::ddl::common::options::option_error;
 use crate::ddl::distribute::conversion::make_sharded;
@@ -196,11 +196,32 @@ fn shard_again(table: &Restored, root: Option<&str>) -> Result<(), Report> {
     let (name, owner) = (qualified_name(*rel), owner_of(*rel));
     let owner_name = owner_name(*rel);
     let me = session::user_id();
+    let rights = rights_of_owners(*rel)?;
     make_sharded(*rel, me, distribution, storage, leaves)?;
-    if owner == me {
-        return Ok(());
+    if owner != me {
+        Spi::run(&format!("ALTER TABLE {name} OWNER TO {}", quote_identifier(&owner_name)))?;
     }
-    Ok(Spi::run(&format!("ALTER TABLE {name} OWNER TO {}", quote_identifier(&owner_name)))?)
+    Ok(rights.iter().try_for_each(|statement| Spi::run(statement))?)
+}
+
+/// The statements that restore what is lost if another role creates a table and hands it over: the owners of its
+/// statistics objects, and the privileges on it and its sequences that its owner has revoked from itself.
+fn rights_of_owners(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
+    query::select(
+        "SELECT format('ALTER STATISTICS %s.%I OWNER TO %s', stxnamespace::regnamespace, stxname, stxowner::regrole)
+         FROM pg_statistic_ext WHERE stxrelid = $1
+         UNION ALL
+         SELECT format('REVOKE %s ON %s.%I FROM %s', d.privilege_type, c.relnamespace::regnamespace, c.relname, c.relowner::regrole)
+                -- A table's REVOKE takes the privilege on its columns, too.
+                || coalesce((SELECT string_agg(format('; GRANT %s (%I) ON %s.%I TO %s', d.privilege_type, a.attname,
+                                                      c.relnamespace::regnamespace, c.relname, c.relowner::regrole), '')
+                             FROM pg_attribute AS a, aclexplode(a.attacl) AS g
+                             WHERE a.attrelid = c.oid AND (g.grantee, g.privilege_type) = (c.relowner, d.privilege_type)), '')
+         FROM pg_class AS c, aclexplode(acldefault(CASE c.relkind WHEN 'S' THEN 's'::\"char\" ELSE 'r' END, c.relowner)) AS d
+         WHERE (c.oid = $1 OR c.oid = ANY ($2))
+           AND NOT c.relacl @> makeaclitem(c.relowner, c.relowner, d.privilege_type, false)",
+        &[rel.into(), owned_sequences(rel)?.into()],
+    )
 }
 
 fn list<T: pgrx::FromDatum + pgrx::IntoDatum>(query: &str) -> Result<Vec<T>, Report> {

@@ -228,6 +228,28 @@ fn repair_takes_nothing_from_other_tables() -> anyhow::Result<()> {
 }
 
 #[test]
+fn an_owner_keeps_its_statistics_and_lacks_what_it_has_revoked() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id serial, v int) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE STATISTICS s ON id, v FROM t;
+         REVOKE UPDATE, DELETE ON t FROM CURRENT_USER; GRANT UPDATE (v) ON t TO CURRENT_USER;
+         REVOKE UPDATE ON t_id_seq FROM CURRENT_USER",
+    )?;
+    let rights = "SELECT relacl, attacl, stxowner::regrole
+                  FROM pg_class AS c JOIN pg_attribute ON attrelid = c.oid AND attnum = 2, pg_statistic_ext
+                  WHERE relname IN ('t', 't_id_seq') ORDER BY relname";
+    let before = admin.rows(rights)?;
+    dump(&cluster, 1, &file, true)?;
+    admin.run("DROP TABLE t")?;
+    restore(&cluster, &file)?;
+    admin.run("SELECT shardman.repair()")?;
+    assert_eq!(cluster.session(2)?.rows(rights)?, before);
+    Ok(())
+}
+
+#[test]
 fn ranges_come_back_from_a_node_without_a_partition() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));
