@@ -3,18 +3,22 @@
 //! The job does not fail. Ending a failover makes the replicas count as out of sync, and they may be all
 //! that is left of the node's partitions.
 
-use cluster::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, ReplicaCommand};
+use cluster::redistribution::job_of_schema;
 use cluster::sharding::{
     FailoverPlan, PROMOTION_LOCK_TIMEOUT, Place, Replicated, Survey, plan_failover,
 };
+use cluster::{NodeId, TableId};
 use fdw::session;
 use pg::wait::WaitEvent;
-use pg::{Report, transaction, wait};
+use pg::{Report, query, transaction, wait};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::promotion::{finish_on, partitions_of, promote, relocation, replicas_on};
+use crate::catalog::ActingAs;
 use crate::catalog::replica_levels::levels;
 use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
@@ -113,7 +117,7 @@ impl ReplaceNode {
                 None => unreachable.push(node),
             }
         }
-        let levels = levels()?;
+        let levels = levels_in_use()?;
         let partitions = partitions_of(&replicas)?.into_iter().filter(|it| it.node == self.node);
         let partitions: Vec<_> = partitions
             .filter_map(|it| Some(Replicated { wanted: *levels.get(&it.group)?, ..it }))
@@ -210,6 +214,23 @@ impl ReplaceNode {
             _ => Err(log_client::unexpected_answer()),
         }
     }
+}
+
+/// The number of replicas that each group needs for a failover. The new tables of a redistribution, and those of their
+/// unique keys, need none: no client's transaction writes them.
+fn levels_in_use() -> Result<BTreeMap<TableId, u16>, Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let schemas = query::select::<(i64, String)>(
+        "SELECT DISTINCT t.group_id, coalesce(keyed.relnamespace, c.relnamespace)::regnamespace::text
+         FROM shardman.sharded_table AS t JOIN pg_class AS c ON c.oid = t.rel
+              LEFT JOIN shardman.unique_keys AS k ON k.kept_in = c.relname AND c.relnamespace = 'shardman_unique'::regnamespace
+              LEFT JOIN pg_class AS keyed ON keyed.oid = k.rel",
+        &[],
+    )?;
+    let in_use = schemas.iter().filter(|(_, schema)| job_of_schema(schema).is_none());
+    let in_use: BTreeSet<_> = in_use.map(|(group, _)| TableId(*group as u64)).collect();
+    let needed = |(group, level)| (group, if in_use.contains(&group) { level } else { 0 });
+    Ok(levels()?.into_iter().map(needed).collect())
 }
 
 /// Sets `lock_timeout` on all nodes, since statements on healthy partitions queue behind a promotion's lock request.

@@ -325,6 +325,28 @@ fn nothing_is_promoted_while_a_partition_of_the_node_lacks_its_replica() -> anyh
 }
 
 #[test]
+fn a_failover_does_not_wait_for_the_replicas_of_a_redistribution() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let (client, admin) = (cluster.session(1)?, cluster.superuser(1)?);
+    let failpoint = regress::Failpoint::arm(&cluster, "move-Copy")?;
+    let client =
+        std::thread::spawn(move || client.run(&format!("ALTER TABLE {T} SET (num_parts = 2)")));
+    let driver = failpoint.reached()?;
+    let source = eventually("the stopped build is the only one", BOUND, || {
+        admin.integer("SELECT DISTINCT source FROM shardman.move").map(Some)
+    })?;
+    let lost = cluster.node_with_id(source)?;
+    cluster.on_node("kill", lost)?;
+    driver.resume();
+    let survivor = cluster.session(lost % 3 + 1)?;
+    until_failed_over(&survivor, lost)?;
+    assert_eq!(survivor.integer(&format!("SELECT count(*) FROM {T}"))?, 100);
+    drop(cluster);
+    assert!(client.join().is_ok_and(|answer| answer.is_err()), "the job has not succeeded");
+    Ok(())
+}
+
+#[test]
 fn removing_a_node_by_force_promotes_its_replicas_first() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let remove = || {
