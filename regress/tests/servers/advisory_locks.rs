@@ -242,6 +242,8 @@ fn a_canceled_request_leaves_no_lock_on_another_node() -> anyhow::Result<()> {
 
     cancel_at("hold_advisory_lock", "SELECT shardman.advisory_lock(1)")?;
     let after_lock = is_free(1)?;
+    cancel_at("ROLLBACK", "SELECT shardman.advisory_lock(3)")?;
+    assert_eq!(is_free(3)?, "t", "canceled when all nodes had granted the lock");
     one.run(
         "SELECT shardman.advisory_lock(2), shardman.advisory_lock(2), shardman.advisory_unlock(2)",
     )?;

@@ -117,12 +117,23 @@ fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Repo
         }
         Ok(true)
     });
+    // The rollback has waited for other nodes with interrupts held off. A cancel request from that time would fail
+    // the statement and leave the lock with the session.
+    let taken = taken.and_then(|is_taken| pending_cancel().map(|()| is_taken));
     if matches!(taken, Ok(true)) {
         held::add(held);
         return taken;
     }
     let released = held.release();
     taken.and(released).map(|_| false)
+}
+
+/// Returns the error of a pending cancel request instead of raising it.
+fn pending_cancel() -> Result<(), Report> {
+    in_rolled_back_subtransaction(|| {
+        check_for_interrupts!();
+        Ok(())
+    })
 }
 
 #[allow(unsafe_code)]
