@@ -219,7 +219,7 @@ pub trait ClusterMap: Sync {
     fn handshake(&self, node: NodeId) -> Result<Option<String>, Report>;
 
     /// The first command for a session that was taken over from another backend of this server.
-    fn greeting(&self, node: NodeId) -> Result<String, Report>;
+    fn greeting(&self) -> Result<String, Report>;
 
     /// Refuses a server that is not the node it should be. `row` is the answer
     /// to the handshake query.

@@ -1,6 +1,7 @@
 //! Row security for new versions of rows that the wrapper has made, and the executor has not seen.
 
 use pg::compat::raw;
+use pg::transition::has_stored_generated;
 use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo, TupleTableSlot};
 
 /// Checks an updated row, whose generated columns are computed for that. A frame without destructors.
@@ -19,8 +20,7 @@ pub unsafe fn check_updated(
         if (*info).ri_WithCheckOptions.is_null() {
             return;
         }
-        let constraints = (*(*(*info).ri_RelationDesc).rd_att).constr;
-        if !constraints.is_null() && (*constraints).has_generated_stored {
+        if has_stored_generated((*info).ri_RelationDesc) {
             raw::ExecComputeStoredGenerated(info, estate, row, command);
         }
         raw::ExecWithCheckOptions(pg_sys::WCOKind::WCO_RLS_UPDATE_CHECK, info, row, estate);

@@ -122,7 +122,7 @@ pub fn take(destination: &Destination, id: u64, wait: PoolWait) -> Result<Option
         let mut session = Session::new(id, name, Some(node), destination.generation, connection);
         session.forwarded = note.forwarded;
         *session.statements() = note.statements;
-        session.simple_detached(&map.greeting(node)?)?;
+        session.simple_detached(&map.greeting()?)?;
         return Ok(Some(session));
     }
     Ok(None)

@@ -273,7 +273,7 @@ impl ClusterMap for Catalogs {
         gate::await_settlement(gate::note_incident(), deadline - sooner)
     }
 
-    fn greeting(&self, _node: NodeId) -> Result<String, Report> {
+    fn greeting(&self) -> Result<String, Report> {
         let node = identity::my_identity()?.node_id;
         let (pid, start) = (pg::session::process_id(), backend_slot::my_start());
         Ok(match serving::all_have(LogVersion(2)) {
