@@ -15,6 +15,8 @@ use crate::catalog::relation::find_relation;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::in_use::changes_in;
 use crate::jobs::RunningTask;
+use crate::node::log_client::local_metadata;
+use crate::schema_change;
 
 /// Limits the wait to create a trigger, since later writers queue behind it.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
@@ -49,6 +51,9 @@ struct Unwatched {
 
 /// Starts to capture the changes of this node's partitions. Earlier writers have ended when it returns.
 pub fn watch_here(tasking: &RunningTask) -> Result<String, Report> {
+    // A node that has restarted may get the task before it has created the job's tables.
+    let decided = local_metadata()?.ddl().tail();
+    in_transaction(|| schema_change::wait_for(decided, true))?;
     let schema = schema_of_job(tasking.job.id);
     let alone = |work: &dyn Fn() -> Result<(), Report>| {
         in_transaction(|| {

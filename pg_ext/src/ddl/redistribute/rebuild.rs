@@ -86,8 +86,10 @@ impl<'a> Rebuild<'a> {
         Ok(Some(Rebuild { rels, owner, schema, wanted, names }))
     }
 
-    /// Locks the present tables against writes.
+    /// Locks the present tables against writes. The caller acts as their owner.
     pub fn lock_writers_out(&self) -> Result<(), Report> {
+        let mut rels = self.rels.iter().copied();
+        rels.try_for_each(|rel| lock_on_all_nodes(rel, TableLock::ShareRowExclusive))?;
         lock(&self.names, "SHARE ROW EXCLUSIVE")
     }
 

@@ -1,4 +1,4 @@
-//! Nodes commit a job's switch one after the other.
+//! Nodes lock a table, and commit its cutover, one after the other.
 
 use regress::{Moment, TestCluster, eventually};
 
@@ -41,5 +41,24 @@ fn a_statement_waits_for_a_node_that_commits_the_switch_late() -> anyhow::Result
     job.join().expect("the statement does not panic")?;
     early.run("RESET lock_timeout")?;
     assert_eq!(early.integer("SELECT count(*) FROM t WHERE u = -id")?, 30);
+    Ok(())
+}
+
+#[test]
+fn a_redistribution_that_blocks_writers_lets_an_earlier_one_finish() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (asking, writer) = (cluster.session(1)?, cluster.session(2)?);
+    asking.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    // Like a statement that has just begun, this locks the table on its own node only.
+    writer.run("BEGIN; PREPARE p AS DELETE FROM t")?;
+    let change = std::thread::spawn(move || asking.run("ALTER TABLE t SET (num_parts = 3)"));
+    eventually("the change waits for the writer", BOUND, || {
+        let waiters =
+            "SELECT count(*) FROM pg_locks WHERE relation = 't'::regclass AND NOT granted";
+        Ok((writer.integer(waiters)? > 0).then_some(()))
+    })?;
+    writer.run("INSERT INTO t SELECT generate_series(1, 30); COMMIT")?;
+    change.join().expect("the statement does not panic")?;
+    assert_eq!(writer.integer("SELECT count(*) FROM t")?, 30);
     Ok(())
 }
