@@ -22,7 +22,7 @@ use crate::ddl::common::step::{Finish, Received, Step};
 use crate::ddl::common::{keyless, partition_guard, typed_tables};
 use crate::ddl::drop::{self, cascade};
 use crate::ddl::index::{concurrently, create, jobs};
-use crate::ddl::lock::{missed, views};
+use crate::ddl::lock::views;
 use crate::ddl::logical_replication::{publications, subscriptions};
 use crate::ddl::propagation::{carry, relation_lists};
 use crate::ddl::restore::{pg_dump, pg_upgrade};
@@ -293,7 +293,6 @@ unsafe fn step_for(
             }
             NodeTag::T_LockStmt => {
                 partition_guard::check(statement)?;
-                missed::note(statement.cast())?;
                 views::before(statement.cast())?;
                 carry::before(pstmt, query, context)
             }

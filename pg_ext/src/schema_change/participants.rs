@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use super::unreachable::wait_until_down_or_back;
 use super::{applied, token, transaction};
 use crate::catalog::{Member, registry};
+use crate::node::member_list::wait_for_returned_nodes;
 use crate::rpc::peers;
 
 /// Has every other participant carry out a command, and records it for the missing nodes. Runs `own_part` meanwhile.
@@ -109,6 +110,10 @@ pub fn need_every_member() -> Result<(), Report> {
 pub fn missing_members() -> Result<Vec<NodeId>, Report> {
     if let Some(missing) = transaction::with(|change| change.missing.clone()).flatten() {
         return Ok(missing);
+    }
+    // A job that is refused tries again by itself.
+    if !is_background_worker() {
+        wait_for_returned_nodes()?;
     }
     let registry = registry()?;
     let mut missing = session::unreachable(&peers::others_in(&registry)?)?;

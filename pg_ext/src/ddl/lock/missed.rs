@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::registry;
 use crate::ddl::common::target::relations_of;
+use crate::node::member_list::wait_for_returned_nodes;
 
 /// A table that a transaction has locked without the partitions of one node.
 #[derive(Clone, Copy, PartialEq)]
@@ -22,10 +23,11 @@ thread_local! {
     static MISSED: TxnLocal<Vec<Missed>> = const { TxnLocal::unset() };
 }
 
-/// Records the nodes that a LOCK TABLE will miss because they are down.
+/// Records the nodes that a LOCK TABLE will miss because they are down. It is called right before the statement is
+/// sent, since a node may go down while the statement waits for its local locks.
 ///
 /// # Safety
-/// `lock` is a valid statement that is about to run.
+/// `lock` is a valid statement that is running.
 #[allow(unsafe_code)]
 pub unsafe fn note(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
     // SAFETY: the statement is valid.
@@ -34,6 +36,7 @@ pub unsafe fn note(lock: *mut pg_sys::LockStmt) -> Result<(), Report> {
     if mode < pg_sys::ShareLock as i32 || is_background_worker() {
         return Ok(());
     }
+    wait_for_returned_nodes()?;
     let registry = registry()?;
     for table in tables {
         let nodes = registry.table_of(table).and_then(|it| registry.placement(it.group_id));

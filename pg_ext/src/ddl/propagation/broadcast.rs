@@ -18,6 +18,7 @@ use crate::catalog::registry;
 use crate::ddl::common::broadcast_state::Broadcasting;
 use crate::ddl::common::statement_settings::current_settings;
 use crate::node::identity::my_identity;
+use crate::node::member_list::wait_for_returned_nodes;
 use crate::rpc::peers;
 use crate::schema_change::send;
 
@@ -34,6 +35,7 @@ fn broadcast_sql(statement: &str) {
 fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
     let _broadcasting = Broadcasting::begin()?;
     my_identity()?;
+    wait_for_returned_nodes()?;
     if let Some(down) = registry()?.members().iter().find(|it| it.is_down) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

@@ -37,6 +37,7 @@ use crate::ddl::common::stored_names::{before_rename_or_drop, renames_or_drops};
 use crate::ddl::common::target::{is_here, sharded_target};
 use crate::ddl::drop::cascade;
 use crate::ddl::foreign_keys::{self, LeftOut, Taken};
+use crate::ddl::lock::missed;
 use crate::ddl::maintenance::{self, is_concurrent};
 use crate::ddl::objects::changed::{changes_needed, redefined};
 use crate::ddl::objects::grants::check_grantor;
@@ -86,6 +87,8 @@ pub struct CarriedHere {
     replicas_follow: bool,
     /// The name of a view that is created; null for anything else.
     view: *mut pg_sys::RangeVar,
+    /// The statement, if it is LOCK TABLE.
+    lock: Option<pg_sys::LockStmt>,
     /// The ordinary tables that are created.
     ordinary_tables: Vec<String>,
 }
@@ -240,6 +243,8 @@ unsafe fn carry(
         },
         // SAFETY: `node` is the utility statement of `pstmt`, which is valid.
         ordinary_tables: unsafe { new_ordinary_tables(node) }?,
+        // SAFETY: `node` is the utility statement of `pstmt`.
+        lock: unsafe { as_lock(node) },
         table,
         aside: None,
         constraints_before: Vec::new(),
@@ -283,8 +288,7 @@ unsafe fn carry(
             }
         }
         if lock.is_some() {
-            // SAFETY: `node` is the utility statement of `pstmt`.
-            if unsafe { as_lock(node) }.is_some_and(|lock| lock.nowait) {
+            if here.lock.is_some_and(|lock| lock.nowait) {
                 replicated::lock_at_once(rel)?;
             } else {
                 replicated::before_change(rel)?;
@@ -422,6 +426,10 @@ impl CarriedHere {
         } else if carried.is_schema_change {
             carried.overloads =
                 Some(overloads::known(&carried.statement, !self.values.used.is_empty())?);
+        }
+        if let Some(mut lock) = self.lock {
+            // SAFETY: the copy points into the statement, which is still running.
+            unsafe { missed::note(&raw mut lock) }?;
         }
         if !self.is_foreign_keys_only {
             send::send_to_all(&NodeCommand::Carry(carried))?;

@@ -19,6 +19,7 @@ use crate::catalog::{ActingAs, registry};
 use crate::ddl::rows_here;
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
+use crate::node::member_list::wait_for_returned_nodes;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change::table_locks::in_subtransaction;
 use crate::tables::replicated;
@@ -70,6 +71,7 @@ pub struct Nodes {
 impl Nodes {
     /// All nodes that hold tables. Fails if one is not active, since the result would be incomplete.
     pub fn all(effort: f64) -> Result<Nodes, Report> {
+        wait_for_returned_nodes()?;
         let (this_node, registry) = (my_identity()?.node_id, registry()?);
         let members: Vec<_> = registry.members().iter().filter(|it| !it.is_witness).collect();
         if let Some(missing) = members.iter().find(|member| !member.is_active) {

@@ -1,16 +1,25 @@
 //! A statement that a node misses while it is down does not count as done there.
 
-use regress::{Session, TestCluster};
+use std::thread;
+
+use regress::{Failpoint, Session, TestCluster};
 
 use super::promotion::until;
 use crate::twins::are_refused;
+use crate::waiting::pause_worker;
 
-/// A cluster with a sharded table `t`, whose node 3 is down, and a superuser's session on node 1.
-fn without_third_node() -> anyhow::Result<(TestCluster, Session)> {
+/// A cluster with a sharded table `t`, and a superuser's session on node 1.
+fn with_table() -> anyhow::Result<(TestCluster, Session)> {
     let cluster = TestCluster::up(3)?;
     let admin = cluster.superuser(1)?;
     admin.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3)")?;
     admin.run("SELECT shardman.broadcast_all_sql('CREATE FUNCTION f() RETURNS int RETURN 1')")?;
+    Ok((cluster, admin))
+}
+
+/// The cluster of [`with_table`], whose node 3 is down.
+fn without_third_node() -> anyhow::Result<(TestCluster, Session)> {
+    let (cluster, admin) = with_table()?;
     cluster.on_node("kill", 3)?;
     until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
     Ok((cluster, admin))
@@ -37,6 +46,47 @@ fn the_holder_of_a_table_lock_cannot_use_a_node_that_lacks_it() -> anyhow::Resul
 }
 
 #[test]
+fn a_table_lock_misses_a_node_that_went_down_while_it_waited() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    let (holder, waiter) = (cluster.superuser(1)?, cluster.superuser(1)?);
+    holder.run("BEGIN; LOCK t IN ACCESS SHARE MODE")?;
+    let waiter = thread::spawn(move || waiter.run("BEGIN; LOCK t").map(|()| waiter));
+    until(&admin, "count(*) > 0 FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND NOT granted")?;
+    cluster.on_node("kill", 3)?;
+    until(&admin, "state = 'down' FROM shardman.node WHERE id = 3")?;
+    holder.run("COMMIT")?;
+    let waiter = waiter.join().expect("no panic")?;
+    cluster.on_node("start", 3)?;
+    until(&admin, "state = 'active' FROM shardman.node WHERE id = 3")?;
+    are_refused(&waiter, &[("TABLE t", "40001")])
+}
+
+#[test]
+fn statements_reach_a_node_whose_return_is_not_in_the_catalogue_yet() -> anyhow::Result<()> {
+    let (cluster, admin) = without_third_node()?;
+    let holder = cluster.superuser(1)?;
+    holder.run("BEGIN; SELECT FROM shardman.node WHERE id = 3 FOR UPDATE")?;
+    cluster.on_node("start", 3)?;
+    until(&cluster.superuser(2)?, "state = 'active' FROM shardman.node WHERE id = 3")?;
+    let mut clients = Vec::new();
+    for sql in [
+        "BEGIN; LOCK t IN EXCLUSIVE MODE; TABLE t; COMMIT",
+        "SELECT shardman.broadcast_all_sql('DROP FUNCTION f')",
+    ] {
+        let client = cluster.superuser(1)?;
+        let pid = client.integer("SELECT pg_backend_pid()")?;
+        clients.push(thread::spawn(move || client.run(sql)));
+        let goes_on = "wait_event_type IS DISTINCT FROM 'Extension'";
+        until(
+            &admin,
+            &format!("count(*) = 0 FROM pg_stat_activity WHERE pid = {pid} AND {goes_on}"),
+        )?;
+    }
+    holder.run("COMMIT")?;
+    clients.into_iter().try_for_each(|client| client.join().expect("no panic"))
+}
+
+#[test]
 fn a_revoke_is_not_left_out_for_one_missing_name() -> anyhow::Result<()> {
     let (cluster, admin) = without_third_node()?;
     let create = "CREATE FUNCTION g() RETURNS int RETURN 1";
@@ -48,4 +98,22 @@ fn a_revoke_is_not_left_out_for_one_missing_name() -> anyhow::Result<()> {
     third.run(create)?;
     until(&admin, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
     are_refused(&cluster.session(3)?, &[("SELECT f()", "42501")])
+}
+
+#[test]
+fn a_redistribution_waits_for_a_node_that_lacks_its_new_tables() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    let (observer, third) = (cluster.superuser(1)?, cluster.superuser(3)?);
+    let failpoint = Failpoint::arm(&cluster, "ddl-accepted")?;
+    let paused = [pause_worker(&third, "schema worker")?, pause_worker(&third, "recovery worker")?];
+    let client = thread::spawn(move || admin.run("ALTER TABLE t SET (num_parts = 2)"));
+    let driver = failpoint.reached()?;
+    third.run(
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE query ~ 'PREPARE[ ]TRANSACTION'",
+    )?;
+    driver.resume();
+    let has_begun = r#"progress @? '$[*] ? (@.node == 3 && @.status != "waiting")'"#;
+    until(&observer, &format!("{has_begun} FROM shardman.cmd_log"))?;
+    drop(paused);
+    client.join().expect("no panic")
 }
