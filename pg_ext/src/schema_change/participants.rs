@@ -68,9 +68,19 @@ pub fn send_to_present(command: &NodeCommand) -> Result<(), Report> {
     peers::send_command(&present, command)
 }
 
-/// The other members, without those that are missing.
+/// The other members, without those that are missing. Fails if one of them has been marked down since the change began:
+/// if it were left out from now on, it could still commit the commands that it has.
 pub fn present(missing: &[NodeId]) -> Result<Vec<NodeId>, Report> {
-    let mut present = peers::others()?;
+    let registry = registry()?;
+    if let Some(lost) = registry.members().iter().find(|it| it.is_down && !missing.contains(&it.id))
+    {
+        return Err(node_missing(Some(lost), lost.id)
+            .detail(
+                "The node went down after this transaction had begun to change the schema there.",
+            )
+            .replace_hint("Run the transaction again."));
+    }
+    let mut present = peers::others_in(&registry)?;
     present.retain(|node| !missing.contains(node));
     Ok(present)
 }

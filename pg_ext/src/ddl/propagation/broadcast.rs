@@ -20,7 +20,6 @@ use crate::ddl::common::statement_settings::current_settings;
 use crate::node::identity::my_identity;
 use crate::node::member_list::wait_for_returned_nodes;
 use crate::rpc::peers;
-use crate::schema_change::send;
 
 #[pg_extern(sql = false)]
 fn broadcast_all_sql(statement: &str) {
@@ -34,9 +33,23 @@ fn broadcast_sql(statement: &str) {
 
 fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
     let _broadcasting = Broadcasting::begin()?;
+    let mut others = all_other_nodes()?;
+    if also_here {
+        run_here(statement)?;
+        // A node may have gone down or joined meanwhile.
+        others = all_other_nodes()?;
+    }
+    others.iter().copied().try_for_each(pass_on_read_only)?;
+    let (statement, settings) = (statement.to_owned(), current_settings());
+    peers::send_command(&others, &NodeCommand::Run { statement, settings, is_partial: !also_here })
+}
+
+/// The other nodes, none of which may be down.
+fn all_other_nodes() -> Result<Vec<NodeId>, Report> {
     my_identity()?;
     wait_for_returned_nodes()?;
-    if let Some(down) = registry()?.members().iter().find(|it| it.is_down) {
+    let registry = registry()?;
+    if let Some(down) = registry.members().iter().find(|it| it.is_down) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("cannot broadcast a statement while node \"{}\" is down", down.name),
@@ -44,16 +57,7 @@ fn run_everywhere(statement: &str, also_here: bool) -> Result<(), Report> {
         .detail("The node would not run it when it returns.")
         .hint("Retry when the node is back, or use shardman.broadcast_ddl for a schema change."));
     }
-    if also_here {
-        run_here(statement)?;
-    }
-    peers::others()?.into_iter().try_for_each(pass_on_read_only)?;
-    let settings = current_settings();
-    send::send_to_all(&NodeCommand::Run {
-        statement: statement.to_owned(),
-        settings,
-        is_partial: !also_here,
-    })
+    peers::others_in(&registry)
 }
 
 /// Makes the transaction read-only on a node if it is here. Other statements need none of this, since this node's

@@ -6,9 +6,10 @@ use pg::{OrRaise, Report, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::ReplicatedTable;
+use crate::rpc::peers::others;
 use crate::schema_change;
 use crate::tables::replicated::compare::{
-    bytes_of, copy_rows, local_rows, others, parts, remote_rows, replicated,
+    bytes_of, copy_rows, local_rows, parts, remote_rows, replicated,
 };
 use crate::tables::replicated::referrers::refuse_actions_of_repair;
 use crate::tables::replicated::ship::Outgoing;

@@ -17,7 +17,6 @@ use super::partitions::{is_partitioned, with_rows};
 use super::ship::Outgoing;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ReplicatedTable, registry};
-use crate::node::identity;
 use crate::rpc::query::{RemoteQuery, Reply};
 use crate::tables::portable;
 use crate::transfer::Spool;
@@ -128,14 +127,6 @@ pub fn send_again(rel: pg_sys::Oid) -> Result<(), Report> {
     // SAFETY: the statement that changed the table has it locked.
     unsafe { copy_rows(rel, None, Change::Present, |_, _| true, |it| outgoing.send(it)) }?;
     outgoing.wait()
-}
-
-/// The active nodes other than this one.
-pub fn others() -> Result<Vec<NodeId>, Report> {
-    let me = identity::my_identity()?.node_id;
-    let registry = registry()?;
-    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    Ok(others.map(|member| member.id).collect())
 }
 
 /// Looks up a replicated table that the user must own, and locks it against changes of its definition.

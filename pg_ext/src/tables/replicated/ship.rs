@@ -17,7 +17,7 @@ use pg::copy_progress::CopyProgress;
 use pg::transition::Rows;
 use pgrx::prelude::*;
 
-use super::compare::{BATCH_BYTES, others};
+use super::compare::BATCH_BYTES;
 use super::key::Key;
 use super::key_changes::{changes_columns, goes_in_order};
 use super::lock::lock_table;
@@ -26,6 +26,7 @@ use super::partitioned_transition::Transition;
 use super::{by_content, epoch, referrers, serving};
 use crate::catalog::registry;
 use crate::node::identity;
+use crate::rpc::peers::others;
 
 /// Applies a table's changes on the other nodes. Without transition tables the change is a TRUNCATE.
 ///

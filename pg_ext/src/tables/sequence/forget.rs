@@ -5,13 +5,14 @@ use pg::Report;
 use pgrx::prelude::*;
 
 use super::blocks;
+use crate::node::member_list::wait_for_returned_nodes;
 use crate::rpc::query::RemoteQuery;
 use crate::rpc::{node_session, peers};
-use crate::tables::replicated::compare::others;
 
 /// Has all other active nodes discard their blocks of a sequence.
 pub fn on_other_nodes(id: SequenceId) -> Result<(), Report> {
-    for node in others()? {
+    wait_for_returned_nodes()?;
+    for node in peers::others()? {
         peers::allowing_ddl(|| RemoteQuery::call("forget_sequence_block", &[&id.0]).ask(node))?;
     }
     Ok(())

@@ -6,7 +6,7 @@ use regress::{Failpoint, Session, TestCluster};
 
 use super::promotion::until;
 use crate::twins::are_refused;
-use crate::waiting::pause_worker;
+use crate::waiting::{code_of, pause_worker};
 
 /// A cluster with a sharded table `t`, and a superuser's session on node 1.
 fn with_table() -> anyhow::Result<(TestCluster, Session)> {
@@ -45,17 +45,60 @@ fn the_holder_of_a_table_lock_cannot_use_a_node_that_lacks_it() -> anyhow::Resul
     admin.run("ROLLBACK; BEGIN; LOCK t IN EXCLUSIVE MODE; TABLE t; COMMIT")
 }
 
-#[test]
-fn a_table_lock_misses_a_node_that_went_down_while_it_waited() -> anyhow::Result<()> {
-    let (cluster, admin) = with_table()?;
-    let (holder, waiter) = (cluster.superuser(1)?, cluster.superuser(1)?);
-    holder.run("BEGIN; LOCK t IN ACCESS SHARE MODE")?;
-    let waiter = thread::spawn(move || waiter.run("BEGIN; LOCK t").map(|()| waiter));
-    until(&admin, "count(*) > 0 FROM pg_locks WHERE mode = 'AccessExclusiveLock' AND NOT granted")?;
+/// Runs `sql` on node 1, where it waits for a lock on `t`, or for advisory lock 1, until node 3 is down.
+fn while_third_node_goes_down(
+    cluster: &TestCluster,
+    sql: &'static str,
+) -> anyhow::Result<(Session, anyhow::Result<()>)> {
+    let (holder, waiter, admin) =
+        (cluster.superuser(1)?, cluster.superuser(1)?, cluster.superuser(1)?);
+    holder.run("BEGIN; LOCK t IN ACCESS SHARE MODE; SELECT pg_advisory_xact_lock(1)")?;
+    let waiter = thread::spawn(move || {
+        let outcome = waiter.run(sql);
+        (waiter, outcome)
+    });
+    until(
+        &holder,
+        "count(*) > 0 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))",
+    )?;
     cluster.on_node("kill", 3)?;
     until(&admin, "state = 'down' FROM shardman.node WHERE id = 3")?;
     holder.run("COMMIT")?;
-    let waiter = waiter.join().expect("no panic")?;
+    Ok(waiter.join().expect("no panic"))
+}
+
+#[test]
+fn a_broadcast_fails_if_a_node_goes_down_while_it_runs_here() -> anyhow::Result<()> {
+    let sql =
+        "SELECT shardman.broadcast_all_sql('SELECT pg_advisory_xact_lock(1); DROP FUNCTION f')";
+    let (_, outcome) = while_third_node_goes_down(&with_table()?.0, sql)?;
+    assert_eq!(code_of(&outcome), Some("55000"), "{outcome:?}");
+    Ok(())
+}
+
+#[test]
+fn a_node_does_not_get_half_of_a_schema_change() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    let observer = cluster.superuser(1)?;
+    observer.run("SELECT shardman.transfer_leadership(1)")?;
+    admin.run("BEGIN; ALTER TABLE t ADD a int")?;
+    let paused = pause_worker(&cluster.superuser(3)?, "metadata worker")?;
+    until(&observer, "state = 'down' FROM shardman.node WHERE id = 3")?;
+    let outcome = admin.run("ALTER TABLE t ADD b int");
+    paused.resume();
+    until(&observer, "state = 'active' FROM shardman.node WHERE id = 3")?;
+    admin.run("COMMIT")?;
+    let columns = "SELECT relnatts FROM pg_class WHERE oid = 't'::regclass";
+    assert_eq!(cluster.superuser(3)?.integer(columns)?, admin.integer(columns)?);
+    assert_eq!(code_of(&outcome), Some("55000"), "{outcome:?}");
+    Ok(())
+}
+
+#[test]
+fn a_table_lock_misses_a_node_that_went_down_while_it_waited() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    let (waiter, outcome) = while_third_node_goes_down(&cluster, "BEGIN; LOCK t")?;
+    outcome?;
     cluster.on_node("start", 3)?;
     until(&admin, "state = 'active' FROM shardman.node WHERE id = 3")?;
     are_refused(&waiter, &[("TABLE t", "40001")])
