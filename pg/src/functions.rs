@@ -1,6 +1,8 @@
-//! Finding the extension's own functions, and calls of functions in trees.
+//! Finding the extension's own functions and their calls in trees, and checking their arguments.
 #![allow(unsafe_code)]
 
+use crate::Report;
+use pgrx::PgSqlErrorCode;
 use std::ffi::{CStr, c_void};
 
 use pgrx::pg_sys;
@@ -91,4 +93,15 @@ unsafe extern "C-unwind" fn add_defaults(node: *mut pg_sys::Node, context: *mut 
         }
         pg_sys::expression_tree_walker(node, Some(add_defaults), context)
     }
+}
+
+/// The value of an argument that must not be null, for a function that cannot be STRICT because of its other ones.
+pub fn not_null<T>(argument: Option<T>, what: &str) -> Result<T, Report> {
+    argument.ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_NULL_VALUE_NOT_ALLOWED,
+            format!("{what} must not be null"),
+        )
+        .hint("Pass a value for that argument.")
+    })
 }

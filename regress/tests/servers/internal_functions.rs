@@ -162,3 +162,18 @@ fn internal_functions_check_their_caller() -> anyhow::Result<()> {
     assert_eq!(cluster.session(2)?.integer("SELECT count(*) FROM t1")?, 0);
     Ok(())
 }
+
+#[test]
+fn a_null_for_a_required_argument_is_no_internal_error() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int)")?;
+    let calls = [
+        "SELECT shardman.distribute_table(NULL, 'id')",
+        "SELECT shardman.distribute_table('t', NULL)",
+        "SELECT shardman.redistribute_table(NULL)",
+        "SELECT shardman.retention(NULL, NULL, NULL, NULL)",
+        "SELECT shardman.attach_subpart('t', NULL, NULL)",
+    ];
+    crate::twins::are_refused(&session, &calls.map(|call| (call, "22004")))
+}

@@ -6,6 +6,7 @@ pub mod conversion;
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::sharding::{RequestedDistribution, StorageParameter, separate_options};
+use pg::functions::not_null;
 use pg::relation::{self, printed_name};
 use pg::{OrRaise, Report, locks, syscache};
 use pgrx::prelude::*;
@@ -33,11 +34,13 @@ use conversion::{Change, convert_together};
 /// `shardman.distribute_table(regclass, text, integer, text)`.
 #[pg_extern(sql = false)]
 fn distribute_table(
-    rel: pg_sys::Oid,
-    distributed_by: &str,
+    rel: Option<pg_sys::Oid>,
+    distributed_by: Option<&str>,
     num_parts: Option<i32>,
     colocate_with: Option<&str>,
 ) {
+    let rel = not_null(rel, "the table").or_raise();
+    let distributed_by = not_null(distributed_by, "the distribution key").or_raise();
     let distribution = requested(distributed_by, num_parts, colocate_with).or_raise();
     let options = |wanted: &mut Redistribution| {
         wanted.distributed_by = Some(distributed_by.to_owned());

@@ -3,6 +3,7 @@
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, SubpartChange, TableLock};
 use cluster::sharding::{Range, SecondLevel, Subpart};
+use pg::functions::not_null;
 use pg::relation::{check_owner, printed_name};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -30,7 +31,13 @@ fn detach_subpart(relid: pg_sys::Oid, snum: i32) {
 }
 
 #[pg_extern(sql = false)]
-fn attach_subpart(relid: pg_sys::Oid, snum: i32, partition_bound: Option<Vec<Option<String>>>) {
+fn attach_subpart(
+    relid: Option<pg_sys::Oid>,
+    snum: Option<i32>,
+    partition_bound: Option<Vec<Option<String>>>,
+) {
+    let relid = not_null(relid, "the table").or_raise();
+    let snum = not_null(snum, "the number of the subpartition").or_raise();
     attach(relid, snum, partition_bound.as_deref().map(range).transpose().or_raise()).or_raise();
 }
 

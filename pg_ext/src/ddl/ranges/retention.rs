@@ -3,6 +3,7 @@
 //! `shardman.subparts_due()` says what is due at a time. One node has a worker do it, each range in a
 //! transaction of its own.
 
+use pg::functions::not_null;
 use std::time::Instant;
 
 use cluster::NodeId;
@@ -33,11 +34,12 @@ const SET_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '5s'";
 
 #[pg_extern(sql = false)]
 fn retention(
-    relid: pg_sys::Oid,
+    relid: Option<pg_sys::Oid>,
     step: Option<Interval>,
     ahead: Option<i32>,
     keep: Option<Interval>,
 ) {
+    let relid = not_null(relid, "the table").or_raise();
     let set = || {
         let (table, level) = begin(relid)?;
         let rule =

@@ -17,6 +17,7 @@ mod throttle;
 use cluster::jobs::{Goal, IndexBuild, JobKind, Present, Redistribution};
 use cluster::redistribution::schema_of;
 use cluster::sharding::{LeafName, StorageParameter};
+use pg::functions::not_null;
 use pg::relation::{check_owner, printed_name, qualified_name};
 use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
@@ -41,11 +42,12 @@ pub use online::Online;
 /// `shardman.redistribute_table(regclass, text, integer, text)`.
 #[pg_extern(sql = false)]
 fn redistribute_table(
-    rel: pg_sys::Oid,
+    rel: Option<pg_sys::Oid>,
     distributed_by: Option<&str>,
     num_parts: Option<i32>,
     colocate_with: Option<&str>,
 ) {
+    let rel = not_null(rel, "the table").or_raise();
     redistribute(rel, distributed_by, num_parts, colocate_with, None).or_raise();
 }
 

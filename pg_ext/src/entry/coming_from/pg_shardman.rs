@@ -5,6 +5,7 @@ use cluster::identifier::parse_identifiers;
 use cluster::jobs::JobKind;
 use cluster::sharding::{StorageParameter, separate_options};
 use cluster::sql_text::literal;
+use pg::functions::not_null;
 use pg::session::not_in_a_block;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -21,13 +22,15 @@ use crate::{jobs, schema_change};
 /// caller `waits`: then the job's id is returned.
 #[pg_extern(sql = false)]
 fn distribute_on(
-    node: i32,
+    node: Option<i32>,
     relation: &str,
-    columns: &str,
+    columns: Option<&str>,
     num_parts: Option<i32>,
     stays: bool,
     waits: bool,
 ) -> Option<i64> {
+    let node = not_null(node, "the node").or_raise();
+    let columns = not_null(columns, "the distribution key").or_raise();
     // In pg_shardman an expression needs no parentheses.
     let key =
         parse_identifiers(columns).map_or_else(|_| format!("({columns})"), |_| columns.to_owned());
