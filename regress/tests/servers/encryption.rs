@@ -213,6 +213,9 @@ fn an_sslmode_that_would_cut_a_running_node_off_is_refused() -> anyhow::Result<(
     let cluster = TestCluster::with_proxies(2)?;
     let error = reach(&cluster, 2, "require").expect_err("the server has no certificate");
     assert!(format!("{error:#}").contains("does not encrypt connections"), "{error:#}");
+    // 127.2 is another name of `HOST`.
+    let renamed = format!("host=127.2 port={} sslmode=require", cluster.port(2));
+    cluster.superuser(1)?.failure(&format!("SELECT shardman.set_node_address(2, '{renamed}')"))?;
     let required = "SELECT count(*) FROM shardman.nodes WHERE connstring ~ 'require'";
     assert_eq!(cluster.superuser(1)?.integer(required)?, 0);
     Ok(())

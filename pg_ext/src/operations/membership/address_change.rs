@@ -1,5 +1,6 @@
 //! Changing a node's address, and accepting a restored server in its place.
 
+use std::net::ToSocketAddrs;
 use std::time::Instant;
 
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState};
@@ -72,18 +73,24 @@ fn check_server_at(member: &Member, connstr: &str) -> Result<(), Report> {
     match connect(member, connstr) {
         Err(report) if is_unreachable(&report) => {
             let (old, new) = (Address::parse(&member.connstr)?, Address::parse(connstr)?);
-            if (old.host, old.port) == (new.host, new.port)
-                && connect(member, &member.connstr).is_ok()
-            {
+            if is_same_socket(&old, &new) && connect(member, &member.connstr).is_ok() {
                 return Err(report.hint(
                     "The node answers with its present options, and would be cut off. Set its server up for the new ones first.",
                 ));
             }
-            notice!("nobody answers at {connstr} yet");
+            notice!("nobody answers at {connstr} yet: {}", report.detail.unwrap_or(report.message));
             Ok(())
         }
         checked => checked.map(drop),
     }
+}
+
+/// Whether two addresses name one socket. A host name that cannot be resolved equals only itself.
+fn is_same_socket(a: &Address, b: &Address) -> bool {
+    let sockets = |it: &Address| {
+        (it.host.as_str(), it.port).to_socket_addrs().into_iter().flatten().collect::<Vec<_>>()
+    };
+    a.port == b.port && (a.host == b.host || sockets(a).iter().any(|it| sockets(b).contains(it)))
 }
 
 /// Connects to the member's server at `connstr`, and sends it the cluster's current credential.
