@@ -180,6 +180,14 @@ impl JobDriver {
     /// A task that failed is an error. Nodes that leave the cluster meanwhile
     /// are not waited for.
     pub fn run_tasks(&mut self, tasks: BTreeMap<NodeId, String>) -> Result<(), Report> {
+        self.run_tasks_checking(tasks, || Ok(()))
+    }
+
+    fn run_tasks_checking(
+        &mut self,
+        tasks: BTreeMap<NodeId, String>,
+        check: impl Fn() -> Result<(), Report>,
+    ) -> Result<(), Report> {
         let given = self.job.tasks.iter().map(|(node, task)| (*node, task.what.clone()));
         let is_failed = |job: &Job| job.tasks.values().any(|it| it.status == TaskStatus::Failed);
         if given.collect::<BTreeMap<_, _>>() != tasks || is_failed(&self.job) {
@@ -192,6 +200,9 @@ impl JobDriver {
             .iter()
             .any(|(node, task)| !task.status.is_over() && self.metadata.node(*node).is_some())
         {
+            if self.metadata.nodes().any(|node| node.state == NodeState::Down) {
+                check()?;
+            }
             self.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
         }
         let failed = self.job.tasks.iter().find(|(_, task)| task.status == TaskStatus::Failed);
@@ -211,8 +222,17 @@ impl JobDriver {
 
     /// Runs a task on all nodes with the schema. Waits for those that are down, which would not catch up by themselves.
     pub fn run_on_members(&mut self, what: &str) -> Result<(), Report> {
+        self.run_on_members_checking(what, || Ok(()))
+    }
+
+    /// Like [`Self::run_on_members`], but repeats `check` while a node is down, and gives up with its error.
+    pub fn run_on_members_checking(
+        &mut self,
+        what: &str,
+        check: impl Fn() -> Result<(), Report>,
+    ) -> Result<(), Report> {
         let members = self.metadata.nodes().filter(|node| node.state.holds_schema());
-        self.run_tasks(members.map(|node| (node.id, what.to_owned())).collect())
+        self.run_tasks_checking(members.map(|node| (node.id, what.to_owned())).collect(), check)
     }
 
     /// The members that were down, or had not joined, when the last tasks were given.

@@ -28,4 +28,6 @@ pub use participants::{missing_members, need_every_member, present, send_to_all_
 pub use receive::begin;
 pub use sql::is_replaying;
 pub use token::is_wanted;
-pub use transaction::{begin_sequence, current, end_sequences, is_going_on};
+pub use transaction::{
+    begin_sequence, current, declare_cleanup, end_sequences, is_cleanup, is_going_on,
+};

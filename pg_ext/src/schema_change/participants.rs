@@ -24,6 +24,7 @@ pub fn send_to_all_while(
     let registry = registry()?;
     let missing = missing_members()?;
     if command.needs_every_node()
+        && !transaction::is_cleanup()
         && let Some(node) = missing.first()
     {
         return Err(node_missing(registry.member(*node), *node));

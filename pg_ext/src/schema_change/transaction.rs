@@ -31,6 +31,8 @@ pub struct Change {
     pub is_ready: bool,
     /// Members that do not take part; found out with the first step.
     pub missing: Option<Vec<NodeId>>,
+    /// Whether the change only drops rows that nobody needs, so that missing nodes may apply it later.
+    pub is_cleanup: bool,
     /// The subtransaction in which the other nodes were asked to take part.
     begun: Option<pg_sys::SubTransactionId>,
     steps: Vec<(pg_sys::SubTransactionId, DdlStep)>,
@@ -56,6 +58,7 @@ pub fn begin(token: TokenId, after: DdlTail) {
         after,
         is_ready: false,
         missing: None,
+        is_cleanup: false,
         begun: None,
         steps: Vec::new(),
         ended: Vec::new(),
@@ -82,6 +85,16 @@ pub fn with<R>(work: impl FnOnce(&mut Change) -> R) -> Option<R> {
 /// Whether the current transaction holds the DDL lock.
 pub fn is_going_on() -> bool {
     with(|_| ()).is_some()
+}
+
+/// Declares that the current change only drops a job's own tables. The caller holds the DDL lock.
+pub fn declare_cleanup() {
+    with(|change| change.is_cleanup = true);
+}
+
+/// Whether [`declare_cleanup`] was called for the current change.
+pub fn is_cleanup() -> bool {
+    with(|change| change.is_cleanup) == Some(true)
 }
 
 /// The token of the current transaction's DDL lock, and the last change that was decided before.

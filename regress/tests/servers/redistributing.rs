@@ -4,6 +4,7 @@ mod crashes;
 mod drawn;
 mod keeping;
 mod kinds;
+mod lost_node;
 mod splitting;
 mod switching;
 

@@ -24,16 +24,16 @@ impl fmt::Display for ForeignKey {
 }
 
 impl ForeignKey {
-    /// Validates the key unless it has been dropped. Acts as the table's owner, since the role that submitted the job
-    /// may have lost its privileges.
+    /// Validates the key unless it is valid or has been dropped. Acts as the table's owner, since the role that
+    /// submitted the job may have lost its privileges.
     pub fn validate(&self) -> Result<(), Report> {
         const GONE: [PgSqlErrorCode; 2] =
             [PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT, PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE];
         let validated = transaction::in_transaction(|| {
-            let owner = queries::look_up::<String>(
-                "SELECT pg_catalog.pg_get_userbyid(relowner)::pg_catalog.text FROM pg_catalog.pg_class
-                 WHERE oid OPERATOR(pg_catalog.=) pg_catalog.to_regclass($1)",
-                &[self.table.as_str().into()],
+            let owner = queries::look_up_pinned::<String>(
+                "SELECT pg_get_userbyid(c.relowner)::text FROM pg_class AS c JOIN pg_constraint AS k ON k.conrelid = c.oid
+                 WHERE c.oid = to_regclass($1) AND quote_ident(k.conname) = $2 AND NOT k.convalidated",
+                &[self.table.as_str().into(), self.name.as_str().into()],
             )?;
             let ForeignKey { table, name } = self;
             let statement = format!("ALTER TABLE {table} VALIDATE CONSTRAINT {name}");

@@ -28,8 +28,10 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{ActingAs, ShardedTable, queries, registry, replica_levels};
 use crate::ddl::common::in_use::{OwnJob, changes_in};
+use crate::ha::replicas;
 use crate::jobs;
 use crate::node::identity::my_identity;
+use crate::node::log_client::local_metadata;
 use crate::schema_change::{self, lock_ddl};
 use crate::tables::unique;
 use crate::transfer::Spool;
@@ -207,8 +209,47 @@ impl<'a> Online<'a> {
         Ok(found == Some(true))
     }
 
+    /// Drops what a failed or canceled job has created. A node that is down does so when it returns.
+    pub fn clean_up(&self) -> Result<(), Report> {
+        if self.is_over()? {
+            return Ok(());
+        }
+        lock_ddl()?;
+        // This is decided before any table is locked, since the job tries again for as long as it is refused.
+        for node in schema_change::missing_members()? {
+            if self.cleanup_needs(node)? {
+                schema_change::need_every_member()?;
+            }
+        }
+        schema_change::declare_cleanup();
+        self.take_back()
+    }
+
+    /// Whether the cleanup must wait for a missing node: it may still be serving, or replicas that the cleanup would
+    /// drop may be all that is left of a user's rows.
+    fn cleanup_needs(&self, node: NodeId) -> Result<bool, Report> {
+        let (registry, metadata) = (registry()?, local_metadata()?);
+        let is_down = registry.member(node).is_some_and(|member| member.is_down);
+        if !is_down || metadata.needs_failover(node) || metadata.is_failing_over(node) {
+            return Ok(true);
+        }
+        let (own, others): (Vec<_>, Vec<_>) = registry
+            .tables()
+            .iter()
+            .partition(|it| syscache::schema_name_of(it.rel) == self.schema);
+        for group in own.iter().map(|table| table.group_id) {
+            if others.iter().any(|table| table.group_id == group)
+                && registry.placement(group).is_some_and(|nodes| nodes.contains(&node))
+                && replicas::may_have_replicas(group)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Drops the tables, triggers and schema that the job has created.
-    pub fn take_back(&self) -> Result<(), Report> {
+    fn take_back(&self) -> Result<(), Report> {
         let _ours = OwnJob::begin(self.job);
         if self.is_over()? {
             return Ok(());

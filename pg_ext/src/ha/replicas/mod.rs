@@ -45,7 +45,7 @@ pub use publisher::{
     replica_node_of, replica_nodes_of, streams, wait_for_replica_nodes,
 };
 pub use reads::replicas;
-pub use reconciler::{Reconciler, set_wanted_count};
+pub use reconciler::{Reconciler, may_have_replicas, set_wanted_count};
 pub use schema::{
     Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
     wait_until_applied,

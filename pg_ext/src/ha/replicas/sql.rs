@@ -127,7 +127,9 @@ fn drop_replica(part_name: &str, node: i32) {
 
 /// Drops replicas on all nodes. The current transaction must hold the DDL lock.
 pub fn drop_everywhere(dropped: DroppedReplicas) -> Result<(), Report> {
-    check_sources(&dropped)?;
+    if !schema_change::is_cleanup() {
+        check_sources(&dropped)?;
+    }
     drop_replicas(&dropped)?;
     send::send_to_all(&NodeCommand::DropReplicas(dropped))
 }

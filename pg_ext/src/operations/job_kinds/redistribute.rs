@@ -54,12 +54,15 @@ impl Kind for Redistribute {
                 driving.save(&State::Copying { shape })?;
             }
             State::Copying { shape } => {
+                // After a failover there is no point in waiting for the node.
+                let check = || transaction::in_transaction(|| online.check_shape(&shape));
+                check()?;
                 if matches!(self.0.table, Present::Sharded(_)) {
-                    driving.run_on_members(WATCH)?;
+                    driving.run_on_members_checking(WATCH, check)?;
                 }
                 driving.set_message("copies rows")?;
                 match transaction::in_transaction(|| online.is_local())? {
-                    true => driving.run_on_members(COPY)?,
+                    true => driving.run_on_members_checking(COPY, check)?,
                     false => online.copy()?,
                 }
                 let keys = transaction::in_transaction(|| online.foreign_keys())?;
@@ -98,7 +101,7 @@ impl Kind for Redistribute {
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let job = driving.job().clone();
         let online = Online::of(&job, &self.0);
-        transaction::in_transaction(|| online.take_back())?;
+        transaction::in_transaction(|| online.clean_up())?;
         let mut message = job.message.clone();
         if let State::Switching { keys, .. } = driving.state()? {
             for key in keys {

@@ -17,7 +17,7 @@ mod missed_statements;
 mod newcomers;
 mod old_servers;
 mod pins;
-mod promotion;
+pub mod promotion;
 mod removed_coordinators;
 mod replicas;
 mod schedule;

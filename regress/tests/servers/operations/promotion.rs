@@ -341,9 +341,6 @@ fn a_failover_does_not_wait_for_the_replicas_of_a_redistribution() -> anyhow::Re
     let survivor = cluster.session(lost % 3 + 1)?;
     until_failed_over(&survivor, lost)?;
     assert_eq!(survivor.integer(&format!("SELECT count(*) FROM {T}"))?, 100);
-    cluster
-        .superuser(lost % 3 + 1)?
-        .run(&format!("SELECT shardman.rm_node({source}, force => true)"))?;
     until(&survivor, "count(*) = 0 FROM pg_namespace WHERE nspname LIKE 'shardman_new%'")?;
     assert!(client.join().is_ok_and(|answer| answer.is_err()), "the job has not succeeded");
     assert_eq!(survivor.integer(&format!("SELECT count(*) FROM {T}"))?, 100);
