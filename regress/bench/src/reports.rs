@@ -24,7 +24,7 @@ pub fn reading() -> Vec<Workload> {
         report(
             "join_apart_grouped",
             "groups of a join of events with accounts by other columns than the distribution columns",
-            "SELECT grp, count(*), sum(val + balance) FROM events JOIN accounts ON cust = item GROUP BY grp",
+            "SELECT grp, count(*), sum(val + balance)::real FROM events JOIN accounts ON cust = item GROUP BY grp",
         ),
         report(
             "count_distinct",
@@ -39,7 +39,7 @@ pub fn reading() -> Vec<Workload> {
         report(
             "nested_loop",
             "a join of a table of this server, 5000 rows, with visits by their key",
-            "SELECT count(*), max(at) FROM picks JOIN visits USING (key)",
+            "SELECT count(*), max(at) - min(at) FROM picks JOIN visits USING (key)",
         ),
     ];
     all.extend(tpch::queries().map(|(number, sql)| Workload {
