@@ -4,6 +4,7 @@
 //! a node is failing over, the supervisor of every node looks for what blocks the marked processes.
 
 use std::collections::HashMap;
+use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
@@ -21,6 +22,9 @@ use crate::node::log_client::{self, local_metadata};
 use crate::timeouts::FAILOVER_UNBLOCK_INTERVAL;
 use crate::txn::deadlock::cancel_statement;
 
+/// The catalogue that serves as the class of marker locks. No other lock may have it: its holder would never be ended.
+const MARKER_CLASS: &CStr = c"replica_source";
+
 /// Marks the current transaction as part of a promotion: during a failover, transactions that block it
 /// are ended.
 pub fn mark_promotion() -> Result<(), Report> {
@@ -34,7 +38,7 @@ pub fn mark_finishing(source: NodeId) -> Result<(), Report> {
 }
 
 fn take_marker(object: u32, mode: u32) -> Result<(), Report> {
-    lock_object(catalog(c"held_replica")?, object.into(), mode);
+    lock_object(catalog(MARKER_CLASS)?, object.into(), mode);
     Ok(())
 }
 
@@ -104,7 +108,7 @@ fn is_any_failing_over() -> Result<bool, Report> {
 
 /// The blocking clients, and blocking workers of the kinds that are restarted. Prepared transactions have no process.
 fn blockers(awaits_ddl_lock: bool) -> Result<Vec<Blocker>, Report> {
-    let class = catalog(c"held_replica")?;
+    let class = catalog(MARKER_CLASS)?;
     let rows = queries::read_latest(
         class,
         "WITH marked AS (

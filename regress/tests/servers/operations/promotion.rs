@@ -465,6 +465,24 @@ fn a_failover_ends_the_transactions_that_block_it() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_failover_ends_a_schema_change_that_its_replicas_follow() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let idle = cluster.session(2)?;
+    idle.run(&format!("BEGIN; ALTER TABLE {T} ADD n int"))?;
+    cluster.on_node("kill", 3)?;
+    until(
+        &cluster.superuser(1)?,
+        "status = 'success' FROM shardman.cmd_log WHERE cmd_type = 'replace_node'",
+    )?;
+    assert!(idle.run("COMMIT").is_err());
+    assert_eq!(
+        one.value(&format!("SELECT (count(*), min(t::text) FILTER (WHERE id = 1)) FROM {T} AS t"))?,
+        "(100,\"(1,0)\")"
+    );
+    Ok(())
+}
+
+#[test]
 fn a_frozen_node_fails_over_while_statements_wait_for_it() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let (frozen, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
