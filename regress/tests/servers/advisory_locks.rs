@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use regress::{Moment, Session, Shape, TestCluster, eventually, key_on_node};
 
+use crate::operations::promotion::until;
+
 const BOUND: Duration = Duration::from_secs(30);
 
 /// Whether somebody else could have lock 7. It is free again if so.
@@ -253,5 +255,19 @@ fn a_canceled_request_leaves_no_lock_on_another_node() -> anyhow::Result<()> {
     cancel_at("release_advisory_lock", "SELECT shardman.advisory_unlock(2)")?;
     one.run("SELECT 1")?;
     assert_eq!((&*after_lock, held_once, &*is_free(2)?), ("t", 1, "t"));
+    Ok(())
+}
+
+#[test]
+fn a_client_that_polls_gets_the_lock_of_a_frozen_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, holder) = (cluster.session(1)?, cluster.session(3)?);
+    holder.run("SELECT shardman.advisory_lock(1)")?;
+    cluster.on_node("pause", 3)?;
+    until(&one, "state = 'down' FROM shardman.node WHERE id = 3")?;
+    until(&one, "shardman.try_advisory_lock(1)")?;
+    cluster.on_node("resume", 3)?;
+    until(&cluster.superuser(1)?, "state = 'active' FROM shardman.node WHERE id = 3")?;
+    assert_eq!(holder.failure("SELECT 1")?.code().code(), "55000");
     Ok(())
 }

@@ -34,6 +34,8 @@ pub use held::{at_subtransaction, at_transaction, check_locks, is_check_due, rel
 /// Values of the lock tag's field in which PostgreSQL distinguishes a single key from a pair of keys.
 const ONE_NUMBER: u16 = 0x5331;
 const TWO_NUMBERS: u16 = 0x5332;
+/// What `pg_locks.objsubid` shows for advisory locks of the cluster.
+pub const LOCK_CLASSES: [u16; 2] = [ONE_NUMBER, TWO_NUMBERS];
 /// A guard's key differs from its lock's by these arbitrary bits. So guards need no call that nodes of
 /// release 0.2.0 lack, and a user's key that happens to be a guard's only waits longer.
 const GUARD: i64 = 0x5ad3_9c17_e86b_42f1;

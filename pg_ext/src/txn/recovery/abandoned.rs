@@ -1,4 +1,5 @@
-//! Ends the sessions of a node that is down, if they hold locks that others wait for.
+//! Ends the sessions of a node that is down, if they hold locks that others wait for, or advisory locks of the
+//! cluster, for which others may only poll.
 //!
 //! A frozen server's machine goes on acknowledging packets, so its connections never break by
 //! themselves. To the node it is as if they had: what was prepared stays, and the rest is rolled back.
@@ -13,6 +14,7 @@ use pgrx::prelude::*;
 use crate::catalog::queries;
 use crate::node::backend_slot::served_node;
 use crate::node::outages;
+use crate::txn::advisory;
 
 /// When the supervisor learnt of each current outage, by node and number.
 #[derive(Default)]
@@ -43,8 +45,10 @@ fn end_sessions_of(node: NodeId, since: i64) -> Result<(), Report> {
                        + make_interval(secs => $1))
                AND pid = ANY (
                        SELECT unnest(pg_blocking_pids(w.pid)) FROM pg_stat_activity AS w
-                       WHERE w.wait_event_type = 'Lock'))",
-        &[(since as f64 / 1e6).into()],
+                       WHERE w.wait_event_type = 'Lock'
+                       UNION ALL
+                       SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objsubid = ANY ($2)))",
+        &[(since as f64 / 1e6).into(), advisory::LOCK_CLASSES.map(i32::from).to_vec().into()],
     )?;
     for pid in silent.into_iter().flatten().filter(|pid| served_node(*pid) == Some(node)) {
         log!(
