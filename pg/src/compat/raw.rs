@@ -358,5 +358,6 @@ unsafe extern "C-unwind" {
     ) -> *mut PartitionTupleRouting;
     pub fn find_all_inheritors(parent: Oid, lock: c_int, counts: *mut *mut List) -> *mut List;
     pub fn get_partition_parent(relation: Oid, even_if_detached: bool) -> Oid;
+    pub fn has_superclass(relation: Oid) -> bool;
     pub fn nextval_internal(rel: Oid, check_permissions: bool) -> i64;
 }

@@ -7,7 +7,7 @@
 
 use std::ffi::{CStr, c_char, c_int};
 
-use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
+use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
 use pg::compat::raw;
 use pg::error;
 use pgrx::pg_sys::{self, ErrorData, Oid, StringInfoData};
@@ -97,12 +97,14 @@ unsafe fn root_of(name: *const c_char) -> Option<Oid> {
             return None;
         }
         let mut found = pg_sys::InvalidOid;
-        for schema in [LEAF_SCHEMA, REMOTE_SCHEMA] {
+        for schema in [LEAF_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA] {
             let mut terminated = [0u8; 64];
             terminated[..schema.len()].copy_from_slice(schema.as_bytes());
             let schema = raw::get_namespace_oid(terminated.as_ptr().cast(), true);
             if schema != pg_sys::InvalidOid && found == pg_sys::InvalidOid {
-                found = raw::get_relname_relid(name, schema);
+                // During ALTER TABLE a remote partition may be hidden, with its replica in its place.
+                let named = raw::get_relname_relid(name, schema);
+                found = if raw::has_superclass(named) { named } else { found };
             }
         }
         let mut own = None;
