@@ -27,7 +27,7 @@ pub struct MovePartition {
 }
 
 impl MovePartition {
-    /// Fails if the source or the destination is not active. The replica is then built elsewhere.
+    /// Fails if the source or the destination is not active.
     fn check_nodes(&self, driving: &JobDriver) -> Result<(), Report> {
         let active = driving.active_nodes();
         match [self.source, self.destination].into_iter().find(|node| !active.contains(node)) {
@@ -99,8 +99,7 @@ impl Kind for MovePartition {
 
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
         let relocation = self.relocation(driving);
-        let is_removed = |node| driving.metadata().node(node).is_none();
-        let has_lost_node = is_removed(self.source) || is_removed(self.destination);
+        let has_lost_node = self.check_nodes(driving).is_err();
         if self.stays || has_lost_node || self.promoted_on(driving)?.is_some() {
             // One of the nodes may be gone for good.
             abandon(relocation, &driving.active_nodes())?;

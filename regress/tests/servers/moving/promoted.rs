@@ -197,3 +197,37 @@ fn a_move_is_done_if_the_replica_on_its_destination_is_promoted() -> anyhow::Res
     jobs::succeeded(&stage.cluster, job)?;
     stage.has_recovered(job)
 }
+
+#[test]
+fn a_move_is_canceled_while_its_destination_is_down() -> anyhow::Result<()> {
+    let Stage { cluster, source, third, .. } = Stage::set()?;
+    let admin = cluster.superuser(source)?;
+    let failpoint = regress::Failpoint::arm(&cluster, "move-CatchUp")?;
+    let job = admin
+        .integer(&format!("SELECT shardman.move_part(part_name, {third}) FROM shardman.parts"))?;
+    let driver = failpoint.reached()?;
+    cluster.on_node("kill", third)?;
+    driver.resume();
+    until(&admin, &format!("state = 'down' FROM shardman.nodes WHERE id = {third}"))?;
+    admin.run(&format!("SELECT shardman.cancel_cmd({job})"))?;
+    until(&admin, &format!("status = 'canceled' FROM shardman.cmd_log WHERE id = {job}"))?;
+    admin.run("ALTER TABLE m ADD more int; DELETE FROM m WHERE id > 20")?;
+
+    cluster.on_node("start", third)?;
+    until(&admin, "bool_and(state = 'active') FROM shardman.nodes")?;
+    let again = format!("SELECT shardman.move_part(part_name, {third}) FROM shardman.parts");
+    jobs::succeeded(&cluster, admin.integer(&again)?)?;
+    assert_eq!(admin.integer("SELECT count(*) FROM m WHERE more IS NULL")?, 20);
+    until(&admin, "count(*) = 0 FROM shardman.leftovers()")
+}
+
+#[test]
+fn an_error_in_a_replica_during_alter_table_keeps_its_code() -> anyhow::Result<()> {
+    let stage = Stage::set()?;
+    let error = stage
+        .cluster
+        .superuser(stage.replica)?
+        .failure("ALTER TABLE m ADD x int DEFAULT 1 UNIQUE")?;
+    assert_eq!(error.code().code(), "23505", "{error}");
+    Ok(())
+}
