@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::kind::{KindOf, Next};
 use super::order::{older_job, waits_for};
 use super::{errors, log};
-use crate::node::log_client::ask_log;
+use crate::node::log_client::{ask_log, local_metadata};
 use crate::timeouts::{JOB_LOG_WAIT_TIMEOUT, JOB_MAX_RETRY_INTERVAL, JOB_RETRY_INTERVAL};
 
 /// A job that this worker drives, with the metadata that it has read last.
@@ -218,6 +218,21 @@ impl JobDriver {
     pub fn run_everywhere(&mut self, what: &str) -> Result<(), Report> {
         let nodes = self.active_nodes();
         self.run_tasks(nodes.into_iter().map(|node| (node, what.to_owned())).collect())
+    }
+
+    /// Like [`Self::run_everywhere`], for a cleanup that a returning node does by itself. Fails with a transient error if
+    /// a node goes down meanwhile, so that the next attempt leaves it out.
+    pub fn clean_up_everywhere(&mut self, what: &str) -> Result<(), Report> {
+        let nodes = self.active_nodes();
+        let tasks = nodes.iter().map(|node| (*node, what.to_owned())).collect();
+        self.run_tasks_checking(tasks, || {
+            let metadata = local_metadata()?;
+            let mut down = metadata.nodes().filter(|node| node.state == NodeState::Down);
+            let Some(lost) = down.find(|node| nodes.contains(&node.id)) else { return Ok(()) };
+            let code = PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW;
+            Err(Report::new(code, format!("node {} went down during the cleanup", lost.id))
+                .hint("The job tries again without that node."))
+        })
     }
 
     /// Runs a task on all nodes with the schema. Waits for those that are down, which would not catch up by themselves.

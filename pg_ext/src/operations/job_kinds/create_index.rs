@@ -100,7 +100,7 @@ impl Kind for CreateIndex {
     }
 
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
-        driving.run_everywhere(DROP)?;
+        driving.clean_up_everywhere(DROP)?;
         Ok(Next::Finished(String::new()))
     }
 

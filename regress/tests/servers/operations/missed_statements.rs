@@ -160,3 +160,18 @@ fn a_redistribution_waits_for_a_node_that_lacks_its_new_tables() -> anyhow::Resu
     drop(paused);
     client.join().expect("no panic")
 }
+
+#[test]
+fn a_canceled_index_build_ends_without_a_node_that_goes_down() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    let launcher = pause_worker(&cluster.superuser(3)?, "job launcher")?;
+    let client = cluster.superuser(1)?;
+    let client = thread::spawn(move || client.run("CREATE INDEX CONCURRENTLY ON t (id)"));
+    until(&admin, "jsonb_array_length(progress) = 3 FROM shardman.cmd_log")?;
+    admin.run("SELECT shardman.cancel_cmd(id) FROM shardman.cmd_log")?;
+    cluster.on_node("kill", 3)?;
+    drop(launcher);
+    until(&admin, "status = 'canceled' FROM shardman.cmd_log")?;
+    assert!(client.join().expect("no panic").is_err());
+    Ok(())
+}
