@@ -138,9 +138,16 @@ impl JobDriver {
             let Some(older) = transaction::in_transaction(|| older_job(&self.job, jobs))? else {
                 return self.set_message("");
             };
-            let message = waits_for(older, jobs);
-            self.set_message(&message)?;
-            self.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
+            self.wait_with_message(&waits_for(older, jobs), JOB_LOG_WAIT_TIMEOUT)?;
+        }
+    }
+
+    /// One turn of a loop that waits for the log. Setting a new message reads the metadata, which may then hold what is
+    /// awaited, so that turn does not wait.
+    pub fn wait_with_message(&mut self, message: &str, timeout: Duration) -> Result<(), Report> {
+        match self.job.message == message {
+            true => self.wait_for_log(timeout),
+            false => self.set_message(message),
         }
     }
 

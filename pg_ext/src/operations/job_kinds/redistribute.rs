@@ -138,8 +138,8 @@ fn wait_for_replicas(driving: &mut JobDriver, online: &Online<'_>) -> Result<(),
             is_ours && makes_replica(job)
         });
         let Some(job) = making.map(|job| job.id) else { return Ok(()) };
-        driving.set_message(&format!("waits for job {job}, which makes a replica"))?;
-        driving.wait_for_log(JOB_LOG_WAIT_TIMEOUT)?;
+        let message = format!("waits for job {job}, which makes a replica");
+        driving.wait_with_message(&message, JOB_LOG_WAIT_TIMEOUT)?;
     }
 }
 
