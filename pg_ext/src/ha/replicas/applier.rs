@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 use super::journal::{self, Journal};
 use super::local::{self, Held};
 use super::schema::wait_for_definition;
-use crate::catalog::{ActingAs, queries};
+use crate::catalog::{ActingAs, forget_registry, queries, registry};
 use crate::partitions::lookup::owner_of;
 use crate::transfer::{ChangeApplier, set_apply_settings};
 
@@ -285,10 +285,24 @@ impl Applier {
         if !local::have_changed() && !self.targets.is_empty() {
             return Ok(());
         }
+        // The tables are read without locks. One that is dropped meanwhile must not cost the others their replicas.
+        loop {
+            let before = registry()?.relations();
+            let Err(report) = self.load_targets() else { return Ok(()) };
+            forget_registry();
+            let after = registry()?.relations();
+            if before.iter().all(|table| after.contains(table)) {
+                return Err(report);
+            }
+        }
+    }
+
+    fn load_targets(&mut self) -> Result<(), Report> {
         self.targets.clear();
         let mut leaves = Vec::new();
         for held in local::all()?.iter().filter(|held| held.source == self.source) {
             for leaf in local::tables_of(held)? {
+                pg::failpoint::reach(format_args!("replica-target-{}-{}", held.source, held.group));
                 let (owner, since) = (owner_of(leaf.parent)?, held.since);
                 self.targets
                     .insert(leaf.name.clone(), Target { owner, since, replica: Some(*held) });

@@ -97,6 +97,8 @@ pub fn add_table(table: TableId) -> Result<(), Report> {
 pub fn drop_table(table: TableId) -> Result<(), Report> {
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
     replicas_of(table)?.iter().try_for_each(|(replica, _)| {
+        // The worker waits for this lock and then reloads its targets, instead of failing to open the table.
+        lock_definition(table, pg_sys::ExclusiveLock);
         local::note_change();
         Ok(Spi::run(&format!("DROP TABLE {}", qualified_name(*replica)))?)
     })

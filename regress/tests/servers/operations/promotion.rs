@@ -483,6 +483,30 @@ fn a_failover_ends_a_schema_change_that_its_replicas_follow() -> anyhow::Result<
 }
 
 #[test]
+fn a_table_that_is_dropped_while_changes_are_applied_leaves_other_replicas() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    create(&one, "u", 3, 1)?;
+    let admin = cluster.superuser(1)?;
+    let replica = "SELECT 'shardman_replica.' || part_name FROM shardman.replicas WHERE rel = 'u'::regclass AND node_id = 1";
+    let replica = admin.value(replica)?;
+    let identity = format!("SELECT '{replica}'::regclass::oid");
+    let (before, key) = (admin.value(&identity)?, keys_on_node(&cluster, "u", 3)?[0]);
+    until(&admin, "bool_and(ended IS NOT NULL) FROM shardman.cmd_log")?;
+    let failpoint = regress::Failpoint::arm(&cluster, "replica-target-3-1")?;
+    // The invalidation makes the worker reload its targets.
+    admin.run(
+        "UPDATE pg_class SET relname = relname WHERE oid = 'shardman.held_replica'::regclass",
+    )?;
+    one.run(&format!("UPDATE u SET v = 1 WHERE id = {key}"))?;
+    let worker = failpoint.reached()?;
+    one.run(&format!("DROP TABLE {T}"))?;
+    worker.resume();
+    until(&admin, &format!("sum(v) = 1 FROM {replica}"))?;
+    assert_eq!(admin.value(&identity)?, before, "the replica was not rebuilt");
+    Ok(())
+}
+
+#[test]
 fn a_frozen_node_fails_over_while_statements_wait_for_it() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     let (frozen, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
