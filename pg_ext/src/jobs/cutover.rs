@@ -7,8 +7,8 @@ use pg::Report;
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, registry};
-use crate::node::identity::my_identity;
+use crate::catalog::ActingAs;
+use crate::rpc::peers;
 
 /// Limits the lock waits of a cutover, because all later requests for the lock queue behind it.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
@@ -43,10 +43,7 @@ pub fn role_of(owner: &str) -> Result<pg_sys::Oid, Report> {
 
 /// Sets a short `lock_timeout` for the current transaction on all active nodes.
 pub fn set_short_lock_timeout() -> Result<(), Report> {
-    let me = my_identity()?.node_id;
-    let registry = registry()?;
-    let others = registry.members().iter().filter(|member| member.is_active && member.id != me);
-    let others: Vec<_> = others.map(|member| member.id).collect();
+    let others = peers::others()?;
     Spi::run(LOCK_TIMEOUT)?;
     Ok(session::execute_on_all(&others, LOCK_TIMEOUT)?)
 }

@@ -3,13 +3,13 @@
 //! `shardman.subparts_due()` says what is due at a time. One node has a worker do it, each range in a
 //! transaction of its own.
 
-use pg::functions::not_null;
 use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::ddl::SubpartChange;
 use cluster::metadata::{Metadata, NodeState};
 use cluster::sharding::{Retention, SecondLevel};
+use pg::functions::not_null;
 use pg::relation::printed_name;
 use pg::rows::{self, Required};
 use pg::transaction::in_transaction;

@@ -1,5 +1,6 @@
 //! Changing a node's address, and accepting a restored server in its place.
 
+use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
 use std::time::Instant;
 
@@ -88,9 +89,9 @@ fn check_server_at(member: &Member, connstr: &str) -> Result<(), Report> {
 /// Whether two addresses name one socket. A host name that cannot be resolved equals only itself.
 fn is_same_socket(a: &Address, b: &Address) -> bool {
     let sockets = |it: &Address| {
-        (it.host.as_str(), it.port).to_socket_addrs().into_iter().flatten().collect::<Vec<_>>()
+        (it.host.as_str(), it.port).to_socket_addrs().into_iter().flatten().collect::<BTreeSet<_>>()
     };
-    a.port == b.port && (a.host == b.host || sockets(a).iter().any(|it| sockets(b).contains(it)))
+    a.port == b.port && (a.host == b.host || !sockets(a).is_disjoint(&sockets(b)))
 }
 
 /// Connects to the member's server at `connstr`, and sends it the cluster's current credential.
