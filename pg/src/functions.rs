@@ -1,12 +1,11 @@
 //! Finding the extension's own functions and their calls in trees, and checking their arguments.
 #![allow(unsafe_code)]
 
-use crate::Report;
-use pgrx::PgSqlErrorCode;
 use std::ffi::{CStr, c_void};
 
-use pgrx::pg_sys;
+use pgrx::{PgSqlErrorCode, pg_sys};
 
+use crate::Report;
 use crate::lists::{cells, list_of};
 
 /// A function of the schema `shardman`; `None` if the extension in this database is missing or too old.

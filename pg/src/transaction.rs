@@ -1,5 +1,4 @@
 //! Runs the transactions of background workers, and controls the current transaction.
-#![allow(unsafe_code)]
 
 use std::panic::AssertUnwindSafe;
 
@@ -10,6 +9,7 @@ use crate::error::report::Report;
 
 /// Runs `work` in a transaction of its own with a snapshot. An error, returned
 /// or raised, rolls it back and is returned.
+#[allow(unsafe_code)]
 pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     catching_errors(|| {
         // SAFETY: the worker is in no transaction; after an error `catching_errors` aborts the one that begins here.
@@ -30,6 +30,7 @@ pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, 
 
 /// Runs `work`, which begins and ends its transactions itself. An error rolls
 /// back the one that is going on and is returned.
+#[allow(unsafe_code)]
 pub fn catching_errors<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
     let done = PgTryBuilder::new(AssertUnwindSafe(work))
         .catch_others(|error| Err(Report::from(error)))
@@ -40,6 +41,35 @@ pub fn catching_errors<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R,
         unsafe { pg_sys::AbortCurrentTransaction() };
     }
     done
+}
+
+/// Runs `work` in a subtransaction. An error, returned or raised, rolls it back and is returned.
+pub fn in_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    subtransaction(true, work)
+}
+
+/// Like [`in_subtransaction`], but the subtransaction is rolled back even if `work` succeeds.
+pub fn run_and_roll_back<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    subtransaction(false, work)
+}
+
+#[allow(unsafe_code)]
+fn subtransaction<R>(commits: bool, work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    // SAFETY: the subtransaction ends on every path, and the saved context and resource owner outlive it.
+    unsafe {
+        let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
+        pg_sys::BeginInternalSubTransaction(std::ptr::null());
+        let done = PgTryBuilder::new(AssertUnwindSafe(work))
+            .catch_others(|error| Err(Report::from(error)))
+            .execute();
+        match done {
+            Ok(_) if commits => pg_sys::ReleaseCurrentSubTransaction(),
+            _ => pg_sys::RollbackAndReleaseCurrentSubTransaction(),
+        }
+        pg_sys::MemoryContextSwitchTo(context);
+        pg_sys::CurrentResourceOwner = owner;
+        done
+    }
 }
 
 /// Makes the changes of the current command visible to the following ones.
@@ -60,6 +90,7 @@ pub fn check_deferred() {
 }
 
 /// Runs `SET CONSTRAINTS ALL DEFERRED` or `IMMEDIATE` on this server alone.
+#[allow(unsafe_code)]
 pub fn set_all_constraints(is_deferred: bool) {
     // SAFETY: guarded, in a transaction that is not aborted; the node stands for SET
     // CONSTRAINTS ALL and lives through the call.
@@ -73,6 +104,7 @@ pub fn set_all_constraints(is_deferred: bool) {
 }
 
 /// The running transaction's isolation level.
+#[allow(unsafe_code)]
 pub fn isolation() -> u32 {
     // SAFETY: only this process's main thread writes the state that is read.
     unsafe { pg_sys::XactIsoLevel as u32 }

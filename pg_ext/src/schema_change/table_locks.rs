@@ -7,7 +7,6 @@
 //! when no statement is left that has begun.
 #![allow(unsafe_code)]
 
-use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
 use cluster::TableId;
@@ -103,7 +102,7 @@ fn lock_parents(
     let limit = u64::try_from(unsafe { pg_sys::LockTimeout }).unwrap_or(0);
     let mut within = SHORTEST_TRY_MS;
     loop {
-        let tried = in_subtransaction(|| {
+        let tried = transaction::in_subtransaction(|| {
             let within = if within < LONGEST_TRY_MS { within } else { last_try_ms };
             lock_parent(table, lock, within)?;
             send(&NodeCommand::LockTable { table, lock, within })
@@ -116,25 +115,6 @@ fn lock_parents(
         }
         pause(WaitEvent::TableLock, Duration::from_millis(u64::from(within)));
         within = (2 * within).min(LONGEST_TRY_MS);
-    }
-}
-
-/// Runs `work` in a subtransaction, whose locks are released if it fails.
-pub fn in_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: the subtransaction ends on every path, and the saved context and resource owner outlive it.
-    unsafe {
-        let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
-        pg_sys::BeginInternalSubTransaction(std::ptr::null());
-        let done = PgTryBuilder::new(AssertUnwindSafe(work))
-            .catch_others(|error| Err(Report::from(error)))
-            .execute();
-        match done {
-            Ok(_) => pg_sys::ReleaseCurrentSubTransaction(),
-            Err(_) => pg_sys::RollbackAndReleaseCurrentSubTransaction(),
-        }
-        pg_sys::MemoryContextSwitchTo(context);
-        pg_sys::CurrentResourceOwner = owner;
-        done
     }
 }
 

@@ -1,8 +1,6 @@
 //! Statements whose work is a job: CREATE INDEX CONCURRENTLY and its like.
 #![allow(unsafe_code)]
 
-use std::panic::AssertUnwindSafe;
-
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{IndexBuild, JobKind};
 use cluster::sharding::LEAF_SCHEMA;
@@ -10,8 +8,8 @@ use pg::lists::cells;
 use pg::relation::{owner_name, qualified_name, relation_of, table_of_index};
 use pg::rows::Required;
 use pg::strings::text_of;
+use pg::transaction::run_and_roll_back;
 use pg::{Report, compat, syscache};
-use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -187,25 +185,6 @@ unsafe fn is_taken(statement: *mut pg_sys::IndexStmt, parent: pg_sys::Oid) -> Re
     }
 }
 
-/// Runs `work` in a subtransaction that is always rolled back.
-fn run_and_roll_back<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: the subtransaction ends in any case, since an abort of the statement would end only it.
-    unsafe {
-        pg_sys::BeginInternalSubTransaction(std::ptr::null());
-        let _own_work = OwnWork::begin();
-        let context = AssertUnwindSafe(pg_sys::CurrentMemoryContext);
-        let done = PgTryBuilder::new(AssertUnwindSafe(work))
-            .catch_others(move |error| {
-                pg_sys::MemoryContextSwitchTo(*context);
-                pg_sys::RollbackAndReleaseCurrentSubTransaction();
-                error.rethrow()
-            })
-            .execute();
-        pg_sys::RollbackAndReleaseCurrentSubTransaction();
-        done
-    }
-}
-
 /// Makes the index on the table `name` in the schema of leaves.
 ///
 /// SAFETY: `statement` is a valid IndexStmt.
@@ -236,6 +215,7 @@ unsafe fn describe(
     // What the index computes runs as the table's owner, whichever user makes it.
     let owner = quote_identifier(&owner_name(parent));
     let described = run_and_roll_back(|| {
+        let _own_work = OwnWork::begin();
         let rights = SchemaRights::borrow()?;
         {
             let _acting = ActingAs::owner_of_the_catalogs();

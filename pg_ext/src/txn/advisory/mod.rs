@@ -14,11 +14,12 @@
 mod held;
 
 use std::ffi::{CStr, c_void};
-use std::panic::AssertUnwindSafe;
 
 use cluster::NodeId;
 use cluster::advisory::{arbiters, keeps_others_out};
+use pg::interrupts::interrupts_would_be_processed;
 use pg::lists::{cells, list_of};
+use pg::transaction::run_and_roll_back;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
@@ -108,7 +109,7 @@ fn take_for_transaction(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, 
 /// kinds on one key.
 fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
     let mut held = Held::of_session(lock, nodes);
-    let taken = in_rolled_back_subtransaction(|| {
+    let taken = run_and_roll_back(|| {
         if !lock.take_with_guards(nodes, waits)? {
             return Ok(false);
         }
@@ -132,27 +133,13 @@ fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Repo
 
 /// Returns the error of a pending cancel request instead of raising it.
 fn pending_cancel() -> Result<(), Report> {
-    in_rolled_back_subtransaction(|| {
+    if !interrupts_would_be_processed() {
+        return Ok(());
+    }
+    run_and_roll_back(|| {
         check_for_interrupts!();
         Ok(())
     })
-}
-
-#[allow(unsafe_code)]
-fn in_rolled_back_subtransaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
-    // SAFETY: the subtransaction ends on every path, and the executor that has called this function gets
-    // its memory context and resource owner back.
-    unsafe {
-        let (context, owner) = (pg_sys::CurrentMemoryContext, pg_sys::CurrentResourceOwner);
-        pg_sys::BeginInternalSubTransaction(std::ptr::null());
-        let done = PgTryBuilder::new(AssertUnwindSafe(work))
-            .catch_others(|error| Err(Report::from(error)))
-            .execute();
-        pg_sys::RollbackAndReleaseCurrentSubTransaction();
-        pg_sys::MemoryContextSwitchTo(context);
-        pg_sys::CurrentResourceOwner = owner;
-        done
-    }
 }
 
 /// `None` if a lock is to be taken here alone: for another node, or outside of a cluster.
