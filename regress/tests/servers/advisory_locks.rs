@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use regress::{Moment, Session, Shape, TestCluster, eventually, key_on_node};
 
-use crate::operations::promotion::until;
+use crate::waiting::until;
 
 const BOUND: Duration = Duration::from_secs(30);
 

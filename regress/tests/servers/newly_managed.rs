@@ -6,13 +6,9 @@ use std::time::Duration;
 use anyhow::Context;
 use regress::{Moment, Session, TestCluster, eventually};
 
-use crate::waiting::{beside, code_of};
+use crate::waiting::{beside, code_of, until};
 
 const BOUND: Duration = Duration::from_secs(60);
-
-fn until(session: &Session, query: &str) -> anyhow::Result<()> {
-    eventually(query, BOUND, || Ok((session.value(query)? == "t").then_some(())))
-}
 
 #[test]
 fn ddl_that_waits_for_a_conversion_does_not_run_on_one_node() -> anyhow::Result<()> {
@@ -49,7 +45,7 @@ fn behind_change(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Re
     until(
         &admin,
         &format!(
-            "SELECT wait_event_type IN ('Lock', 'Extension') FROM pg_stat_activity WHERE pid = {pid}"
+            "wait_event_type IN ('Lock', 'Extension') FROM pg_stat_activity WHERE pid = {pid}"
         ),
     )?;
     first.run("COMMIT")?;
@@ -130,7 +126,7 @@ fn during_second_phase(
     thread::scope(|scope| {
         let creating = scope.spawn(move || creator.run(create));
         second_phase.wait(BOUND)?;
-        until(&cluster.session(2)?, "SELECT to_regclass('t') IS NOT NULL")?;
+        until(&cluster.session(2)?, "to_regclass('t') IS NOT NULL")?;
         let running = scope.spawn(move || session.run(statement));
         eventually(has_begun, BOUND, || {
             Ok((creating.is_finished() || admin.value(has_begun)? == "t").then_some(()))
@@ -192,7 +188,7 @@ fn a_node_that_copies_the_tables_of_a_log_gets_those_that_it_has_missed() -> any
     // The name holds up the node's schema changes.
     cluster.session(3)?.run("CREATE TABLE t ()")?;
     cluster.on_node("stop", 3)?;
-    until(&admin, "SELECT state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
     session.run(WITH_LOG)?;
     // These are more bytes than a log keeps for a node that is down.
     for id in 0..26 {

@@ -7,15 +7,9 @@ use regress::{ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, eventually, jo
 
 use crate::operations::lost_disk::{LostDisk, are_equal, have_replicas};
 use crate::twins::are_refused;
-use crate::waiting::pause_worker;
+use crate::waiting::{pause_worker, until};
 
 const BOUND: Duration = Duration::from_secs(100);
-
-fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
-    eventually(condition, BOUND, || {
-        Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
-    })
-}
 
 fn node_of(session: &Session, table: &str) -> anyhow::Result<u16> {
     let node =

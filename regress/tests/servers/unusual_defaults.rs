@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually, jobs};
 
+use crate::waiting::until;
+
 const BOUND: Duration = Duration::from_secs(120);
 
 /// Legal, and unlike the defaults in every way that changes what a statement does or prints.
@@ -42,10 +44,6 @@ fn restart_with_unusual_defaults(
     cluster.on_node("start", node).map(drop)
 }
 
-fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
-    eventually(condition, BOUND, || Ok((session.value(condition)? == "t").then_some(())))
-}
-
 fn move_first_partition(cluster: &TestCluster, table: &str) -> anyhow::Result<()> {
     let job = client(&cluster.superuser_connstr(1))?.integer(&format!(
         "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts
@@ -77,9 +75,9 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
     let (one, two) = (&client(&cluster.connstr(1))?, &client(&cluster.connstr(2))?);
     let admin = client(&cluster.superuser_connstr(1))?;
     // A node that has been restarted serves again when it has heard from the metadata log.
-    until(one, "SELECT count(*) = 0 FROM probe")?;
-    until(two, "SELECT count(*) = 0 FROM probe")?;
-    until(one, "SELECT count(*) = 2 FROM shardman.nodes WHERE state = 'active'")?;
+    until(one, "count(*) = 0 FROM probe")?;
+    until(two, "count(*) = 0 FROM probe")?;
+    until(one, "count(*) = 2 FROM shardman.nodes WHERE state = 'active'")?;
 
     one.run("CREATE TYPE stamp AS (at timestamptz, b bytea)")?;
     let escaped = r"CREATE TABLE t (v text DEFAULT E'a\\b') WITH (replicated)";
@@ -124,7 +122,7 @@ fn a_cluster_with_unusual_defaults_does_all_its_work() -> anyhow::Result<()> {
     one.run(&format!(
         "CREATE TABLE kept (n int, {COLUMNS}) WITH (distributed_by = 'n', num_parts = 3, replicas = 1)"
     ))?;
-    until(one, "SELECT count(*) = 3 FROM shardman.replicas WHERE in_sync")?;
+    until(one, "count(*) = 3 FROM shardman.replicas WHERE in_sync")?;
     let replicas = "SELECT coalesce(array_agg(c.oid ORDER BY c.oid), '{}') FROM pg_class c
                     WHERE relnamespace = to_regnamespace('shardman_replica') AND relkind = 'r'";
     let replicas = || nodes.iter().map(|node| node.value(replicas)).collect::<Result<Vec<_>, _>>();

@@ -4,6 +4,13 @@ use std::time::Duration;
 
 use regress::{PausedProcess, Session, TestCluster, eventually};
 
+/// Waits until `SELECT condition` is true.
+pub fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
+    eventually(condition, Duration::from_secs(150), || {
+        Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
+    })
+}
+
 /// Runs `open` in a transaction that commits when `waiting`, in another session of node 1, waits for it.
 pub fn beside(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Result<Session> {
     beside_in(cluster, open, cluster.session(1)?, waiting)

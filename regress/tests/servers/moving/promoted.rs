@@ -3,9 +3,9 @@
 use std::thread;
 
 use anyhow::{anyhow, ensure};
-use regress::{PausedProcess, Session, Shape, TestCluster, eventually, jobs};
+use regress::{PausedProcess, Session, Shape, TestCluster, jobs};
 
-use super::MOVE_BOUND;
+use crate::waiting::until;
 
 /// A table `m` of one partition, and the roles of the three nodes.
 struct Stage {
@@ -116,12 +116,6 @@ impl Stage {
         assert_eq!(self.admin.integer("SELECT count(*) FROM m")?, 30);
         Ok(())
     }
-}
-
-fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
-    eventually(condition, MOVE_BOUND, || {
-        Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
-    })
 }
 
 #[test]

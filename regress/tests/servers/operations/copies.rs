@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use regress::{Session, TestCluster, eventually, jobs};
 
-use super::promotion::until;
 use super::server::Server;
+use crate::waiting::until;
 
 const BOUND: Duration = Duration::from_secs(60);
 

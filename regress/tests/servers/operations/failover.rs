@@ -116,7 +116,7 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
     // A standby in sync has received all commits, but may not have replayed them.
     let receiver = standby.superuser()?;
     let received = receiver.value("SELECT pg_last_wal_receive_lsn()")?;
-    super::promotion::until(&receiver, &format!("pg_last_wal_replay_lsn() >= '{received}'"))?;
+    crate::waiting::until(&receiver, &format!("pg_last_wal_replay_lsn() >= '{received}'"))?;
     // It answers on what is its node's alone.
     ensure!(standby.session()?.integer("SELECT count(*) FROM local")? == 1);
 

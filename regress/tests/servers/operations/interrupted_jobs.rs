@@ -4,9 +4,8 @@ use std::thread::JoinHandle;
 
 use regress::{Session, TestCluster};
 
-use super::promotion::until;
 use crate::twins::are_refused;
-use crate::waiting::code_of;
+use crate::waiting::{code_of, until};
 
 /// A cluster whose table `t` has 100 rows, none of them on node 1, and a superuser's session on node 2.
 fn set_up() -> anyhow::Result<(TestCluster, Session)> {

@@ -4,9 +4,8 @@ use std::thread;
 
 use regress::{Failpoint, Session, TestCluster};
 
-use super::promotion::until;
 use crate::twins::are_refused;
-use crate::waiting::{code_of, pause_worker};
+use crate::waiting::{code_of, pause_worker, until};
 
 /// A cluster with a sharded table `t`, and a superuser's session on node 1.
 fn with_table() -> anyhow::Result<(TestCluster, Session)> {

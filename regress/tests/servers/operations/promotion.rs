@@ -11,7 +11,7 @@ use regress::{
 use super::bank::BOUND;
 use super::server::Server;
 use crate::twins::are_refused;
-use crate::waiting::pause_worker;
+use crate::waiting::{pause_worker, until};
 
 const T: &str = "\"Überweisung t\"";
 
@@ -38,13 +38,6 @@ fn cluster_of(nodes: u16) -> anyhow::Result<(TestCluster, Session)> {
         one.integer(&format!("SELECT node_id FROM shardman.replicas WHERE source = {nodes}"))? == 1
     );
     Ok((cluster, one))
-}
-
-/// Waits until `SELECT condition` is true.
-pub fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
-    eventually(condition, BOUND, || {
-        Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
-    })
 }
 
 fn until_failed_over(session: &Session, node: u16) -> anyhow::Result<()> {

@@ -3,8 +3,7 @@
 use regress::{Moment, Session, TestCluster};
 
 use super::bank::BOUND;
-use super::promotion::until;
-use crate::waiting::pause_worker;
+use crate::waiting::{pause_worker, until};
 
 /// Nodes 2 and 3 have the partitions of `t`.
 fn cluster_with_empty_node() -> anyhow::Result<(TestCluster, Session)> {

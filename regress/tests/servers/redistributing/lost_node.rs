@@ -5,8 +5,7 @@ use std::thread;
 use regress::{Session, TestCluster};
 
 use super::nothing_is_left;
-use crate::operations::promotion::until;
-use crate::waiting::pause_worker;
+use crate::waiting::{pause_worker, until};
 
 /// Kills node 3 while `change` waits for it to capture changes, and has `end` bring the job to its end.
 fn ends_without_third_node(
