@@ -10,6 +10,8 @@ use std::sync::OnceLock;
 
 use pgrx::pg_sys;
 
+use crate::transaction::Subtransaction;
+
 #[allow(unsafe_code)]
 static OBSERVER: OnceLock<unsafe fn()> = OnceLock::new();
 
@@ -56,14 +58,7 @@ pub fn listen() {
 }
 
 /// The transaction callback that keeps [`listen`] in effect.
-///
-/// # Safety
-/// Only PostgreSQL calls it, at the event that it names.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
         listen();
@@ -100,16 +95,7 @@ fn listen_after_rollback() {
 }
 
 /// The subtransaction callback that keeps [`listen`] in effect.
-///
-/// # Safety
-/// Only PostgreSQL calls it, at the event that it names.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    _mine: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     use pg_sys::SubXactEvent::{SUBXACT_EVENT_ABORT_SUB, SUBXACT_EVENT_START_SUB};
     if matches!(event, SUBXACT_EVENT_ABORT_SUB | SUBXACT_EVENT_START_SUB) {
         listen();

@@ -7,6 +7,15 @@ use pgrx::prelude::*;
 
 use crate::error::report::Report;
 
+/// A subtransaction that begins or ends.
+#[derive(Clone, Copy)]
+pub struct Subtransaction {
+    /// Its id. Subtransactions that have begun within it have greater ones.
+    pub id: pg_sys::SubTransactionId,
+    /// The id of the enclosing (sub)transaction.
+    pub parent: pg_sys::SubTransactionId,
+}
+
 /// Runs `work` in a transaction of its own with a snapshot. An error, returned
 /// or raised, rolls it back and is returned.
 #[allow(unsafe_code)]

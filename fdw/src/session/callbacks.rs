@@ -2,9 +2,8 @@
 //! with an xid an error there is a PANIC: their bodies run `quietly`.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::error::{self, ErrorFields};
+use pg::transaction::Subtransaction;
 use pg::{Error, Report, callback, emit, quietly};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
@@ -49,7 +48,7 @@ unsafe extern "C-unwind" fn at_exit(_code: i32, _arg: pg_sys::Datum) {
 ///
 /// # Safety
 /// PostgreSQL is calling its transaction callbacks.
-pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mut c_void) {
+pub unsafe fn at_transaction(event: XactEvent::Type) {
     if registry::is_unused() {
         return;
     }
@@ -87,12 +86,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
 ///
 /// # Safety
 /// PostgreSQL is calling its subtransaction callbacks.
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: SubXactEvent::Type,
-    _mine: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _arg: *mut c_void,
-) {
+pub unsafe fn at_subtransaction(event: SubXactEvent::Type, _: Subtransaction) {
     if registry::is_unused() {
         return;
     }

@@ -9,6 +9,7 @@ use std::ptr::null_mut;
 
 use fdw::node_statement;
 use pg::error_context;
+use pg::transaction::Subtransaction;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::hooks;
@@ -20,13 +21,9 @@ use crate::tables::{references, replicated, row_log, sequence, triggers, unique}
 use crate::txn::sync_commit::{catalog_locks, wait};
 use crate::txn::{advisory, gate, postmaster_death, snapshot, statement_snapshot};
 
-type Step = unsafe extern "C-unwind" fn(XactEvent::Type, *mut c_void);
-type SubtransactionStep = unsafe extern "C-unwind" fn(
-    SubXactEvent::Type,
-    SubTransactionId,
-    SubTransactionId,
-    *mut c_void,
-);
+/// A step may raise an error that jumps over its caller's frame.
+type Step = unsafe fn(XactEvent::Type);
+type SubtransactionStep = unsafe fn(SubXactEvent::Type, Subtransaction);
 
 const AT_TRANSACTION: [Step; 23] = [
     // Flushes what deferred triggers have recorded for unique keys, before any other step reads it.
@@ -94,22 +91,22 @@ pub fn init() {
 }
 
 /// Runs [`AT_TRANSACTION`]. A frame without destructors.
-unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, argument: *mut c_void) {
+unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _: *mut c_void) {
     for step in &AT_TRANSACTION {
-        // SAFETY: each step is a callback for these arguments, and an error may jump over this frame.
-        unsafe { step(event, argument) }
+        // SAFETY: PostgreSQL has announced the event, and this frame has no destructors.
+        unsafe { step(event) }
     }
 }
 
 /// Runs [`AT_SUBTRANSACTION`]. A frame without destructors.
 unsafe extern "C-unwind" fn at_subtransaction(
     event: SubXactEvent::Type,
-    mine: SubTransactionId,
+    id: SubTransactionId,
     parent: SubTransactionId,
-    argument: *mut c_void,
+    _: *mut c_void,
 ) {
     for step in &AT_SUBTRANSACTION {
-        // SAFETY: each step is a callback for these arguments, and an error may jump over this frame.
-        unsafe { step(event, mine, parent, argument) }
+        // SAFETY: PostgreSQL has announced the event, and this frame has no destructors.
+        unsafe { step(event, Subtransaction { id, parent }) }
     }
 }

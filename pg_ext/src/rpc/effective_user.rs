@@ -14,7 +14,6 @@
 //! another user.
 
 use std::cell::{Cell, RefCell};
-use std::ffi::c_void;
 
 use pg::Report;
 use pg::session::user_id;
@@ -132,10 +131,7 @@ unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32,
 
 /// The transaction callback that keeps the effective user, or loses it at an abort. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
         XACT_EVENT_PREPARE,

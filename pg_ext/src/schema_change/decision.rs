@@ -6,13 +6,13 @@
 //! DDL queue finds out.
 
 use std::cell::Cell;
-use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
 use std::time::Instant;
 
 use cluster::TokenId;
 use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlRefusal, EntryKind};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
+use pg::transaction::Subtransaction;
 use pg::wait::{WaitEvent, pause};
 use pg::{Report, session};
 use pgrx::PgTryBuilder;
@@ -44,7 +44,7 @@ pub fn may_roll_back_prepared() -> bool {
 
 /// The transaction callback that decides and ends a schema change. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
     match event {
         XACT_EVENT_PRE_COMMIT if prepared_under().is_some() => {
@@ -72,16 +72,10 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
 }
 
 /// The subtransaction callback that forgets steps that were rolled back. A frame without destructors.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    aborted: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, sub: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         token::leave_wait_queue();
-        transaction::subtransaction_aborted(aborted);
+        transaction::subtransaction_aborted(sub.id);
     }
 }
 

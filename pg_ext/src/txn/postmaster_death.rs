@@ -4,7 +4,7 @@
 //! next start recovers what is written.
 #![allow(unsafe_code)]
 
-use std::ffi::{c_int, c_void};
+use std::ffi::c_int;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgrx::prelude::*;
@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 
 /// Registers [`at_exit`] at the first commit of a process. A frame without destructors.
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     // Exit callbacks run in reverse order, so ours is registered after PostgreSQL's own, which would roll back.
     if event == pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT
         && !IS_REGISTERED.swap(true, Ordering::Relaxed)

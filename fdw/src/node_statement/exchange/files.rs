@@ -6,12 +6,13 @@
 #![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
-use std::ffi::{CString, c_void};
+use std::ffi::CString;
 use std::sync::Once;
 
 use cluster::NodeId;
 use cluster::sharding::Exchange;
 use pg::memory::ContextGuard;
+use pg::transaction::Subtransaction;
 use pg::transaction::nest_level;
 use pg::{Error, Report, quietly};
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
@@ -179,10 +180,7 @@ unsafe extern "C-unwind" fn at_exit(_code: i32, _argument: pg_sys::Datum) {
 }
 
 /// Releases files and streams when a transaction ends; a frame without destructors.
-///
-/// # Safety
-/// PostgreSQL is calling its transaction callbacks.
-pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mut c_void) {
+pub fn at_transaction(event: XactEvent::Type) {
     let is_end = matches!(
         event,
         XactEvent::XACT_EVENT_COMMIT
@@ -205,15 +203,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _arg: *mu
 }
 
 /// Releases a subtransaction's files and streams, or hands them to its parent; a frame without destructors.
-///
-/// # Safety
-/// PostgreSQL is calling its subtransaction callbacks.
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: SubXactEvent::Type,
-    _mine: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _arg: *mut c_void,
-) {
+pub fn at_subtransaction(event: SubXactEvent::Type, _: Subtransaction) {
     let _ = quietly(|| {
         let level = nest_level();
         match event {

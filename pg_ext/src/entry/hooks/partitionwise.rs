@@ -8,11 +8,11 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::ffi::c_void;
 
 use fdw::router::under_relabelling;
 use pg::lists::cells;
 use pg::transaction;
+use pg::transaction::Subtransaction;
 use pgrx::prelude::*;
 
 static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
@@ -129,21 +129,13 @@ fn abort_plannings(nest_level: i32) {
     }));
 }
 
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub fn at_transaction(event: pg_sys::XactEvent::Type) {
     if event == pg_sys::XactEvent::XACT_EVENT_ABORT {
         abort_plannings(0);
     }
 }
 
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    _mine: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         abort_plannings(transaction::nest_level());
     }

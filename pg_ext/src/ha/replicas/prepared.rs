@@ -3,8 +3,6 @@
 //! Replicas get a transaction when it commits, and a failover finishes only those that nodes have prepared. A user's
 //! would be committed later into partitions that the failover has replaced, and its locks would keep the node from returning.
 
-use std::ffi::c_void;
-
 use cluster::TableId;
 use pg::Report;
 use pg::compat::{holds_lock, relation_tag};
@@ -19,7 +17,7 @@ use crate::partitions::lookup::{leaves_of, partitions_here};
 
 /// The transaction callback that refuses PREPARE TRANSACTION. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn check_prepare(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn check_prepare(event: pg_sys::XactEvent::Type) {
     if event == pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE {
         // SAFETY: this event may raise, and this frame has nothing to drop.
         unsafe { pg::callback(|| Ok(check()?)) }

@@ -2,11 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
-use std::ffi::c_void;
 use std::rc::Rc;
 
 use pg::session::trigger_depth;
 use pg::transaction;
+use pg::transaction::Subtransaction;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::canonical::Canonical;
@@ -240,7 +240,7 @@ pub fn take() -> Vec<Batch> {
 
 /// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
+pub unsafe fn at_transaction(event: XactEvent::Type) {
     use XactEvent::*;
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && has_pending_changes() {
         // SAFETY: an error ends the transaction here, and with it the snapshot; no statement runs that has one.
@@ -259,18 +259,12 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: SubXactEvent::Type,
-    mine: SubTransactionId,
-    parent: SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: SubXactEvent::Type, sub: Subtransaction) {
     PENDING.with_borrow_mut(|pending| match event {
-        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => pending.retain(|it| it.recorded_in < mine),
+        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => pending.retain(|it| it.recorded_in < sub.id),
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
-            for it in pending.iter_mut().filter(|it| it.recorded_in == mine) {
-                it.recorded_in = parent;
+            for it in pending.iter_mut().filter(|it| it.recorded_in == sub.id) {
+                it.recorded_in = sub.parent;
             }
         }
         _ => {}

@@ -4,12 +4,11 @@
 //! It is an advisory lock of PostgreSQL's with a class of its own, so that it
 //! outlives PREPARE, shows in `pg_locks` and is seen by the deadlock detectors.
 
-use std::ffi::c_void;
-
 use cluster::replication::WriterLock;
 use cluster::{NodeId, TableId};
 use fdw::session::{self, Call, Calling, Everywhere};
 use pg::rows::parse_first;
+use pg::transaction::Subtransaction;
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::{OrRaise, Report, compat, syscache};
 use pgrx::prelude::*;
@@ -38,15 +37,9 @@ thread_local! {
     static HELD: TxnLocal<Held> = const { TxnLocal::unset() };
 }
 
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    own: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, sub: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
-        overlap::forget_since(own);
+        overlap::forget_since(sub.id);
         HELD.with_current(|held| held.locks.clear());
     }
 }

@@ -6,7 +6,6 @@
 //! applied again. Otherwise the local commit decides, and its outcome is sent to the log.
 
 use std::cell::{Cell, RefCell};
-use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,6 +18,7 @@ use cluster::row_log::{
 };
 use cluster::txn::TransactionName;
 use pg::Report;
+use pg::transaction::Subtransaction;
 use pg::wait::{WaitEvent, pause};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
@@ -51,7 +51,7 @@ thread_local! {
 
 /// Appends the entry before the commit, and publishes the outcome afterwards. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::*;
     match event {
         XACT_EVENT_PRE_COMMIT if !buffer::is_empty() => {
@@ -90,15 +90,9 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
 }
 
 /// Discards the changes of an aborted subtransaction. A frame without destructors.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    aborted: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, sub: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
-        buffer::roll_back_to(aborted);
+        buffer::roll_back_to(sub.id);
     }
 }
 

@@ -1,7 +1,5 @@
 //! Schema changes of tables with logs: every node first applies the rows that were accepted before the change.
 
-use std::ffi::c_void;
-
 use cluster::ddl::NodeCommand;
 use cluster::metadata::{Outcome, Refusal};
 use cluster::row_log::{RowLogAnswer, RowLogCommand, RowLogId, RowLogPosition, RowLogRefusal};
@@ -39,7 +37,7 @@ pub fn fence(table: ReplicatedTable, log: RowLogId) -> Result<(), Report> {
 /// # Safety
 /// Called by PostgreSQL at the end of a transaction.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn before_commit(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn before_commit(event: pg_sys::XactEvent::Type) {
     if event != pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT {
         return;
     }

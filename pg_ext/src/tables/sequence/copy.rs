@@ -13,6 +13,7 @@ use pg::Report;
 use pg::compat::{self, raw};
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::transaction::Subtransaction;
 use pgrx::prelude::*;
 
 use super::identity::identity_call;
@@ -36,21 +37,13 @@ impl IdentityDefaults {
     }
 }
 
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _: *mut std::ffi::c_void,
-) {
+pub fn at_transaction(event: pg_sys::XactEvent::Type) {
     if event == pg_sys::XactEvent::XACT_EVENT_ABORT {
         forget(CHANGED.get());
     }
 }
 
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    _: pg_sys::SubTransactionId,
-    _: pg_sys::SubTransactionId,
-    _: *mut std::ffi::c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         forget(CHANGED.get());
     }

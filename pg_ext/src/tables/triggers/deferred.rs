@@ -8,11 +8,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::ffi::{c_char, c_void};
+use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use pg::compat::raw;
 use pg::session;
+use pg::transaction::Subtransaction;
 use pgrx::pg_sys::{
     self, HeapTuple, Oid, SubTransactionId, SubXactEvent, Trigger, TriggerData, XactEvent,
 };
@@ -169,7 +170,7 @@ pub unsafe fn free(change: Change) {
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing.
-pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
+pub fn at_transaction(event: XactEvent::Type) {
     use XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
         // The rows go with the transaction's memory.
@@ -179,35 +180,30 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing.
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: SubXactEvent::Type,
-    mine: SubTransactionId,
-    parent: SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: SubXactEvent::Type, sub: Subtransaction) {
     // A trigger with an EXCEPTION clause comes here for each row, so earlier rows must not be visited.
-    let has_only_queued = LAST_FIRED_IN.get() < mine;
+    let has_only_queued = LAST_FIRED_IN.get() < sub.id;
     WAITING.with_borrow_mut(|all| match event {
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB if has_only_queued => {
-            all.truncate(all.partition_point(|it| it.queued_in < mine));
+            all.truncate(all.partition_point(|it| it.queued_in < sub.id));
         }
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB if has_only_queued => {
-            let own = all.iter_mut().rev().take_while(|it| it.queued_in == mine);
-            own.for_each(|it| it.queued_in = parent);
+            let own = all.iter_mut().rev().take_while(|it| it.queued_in == sub.id);
+            own.for_each(|it| it.queued_in = sub.parent);
         }
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
-            all.retain(|it| it.queued_in < mine);
+            all.retain(|it| it.queued_in < sub.id);
             for it in all {
-                it.fired_in = it.fired_in.filter(|fired| *fired < mine);
+                it.fired_in = it.fired_in.filter(|fired| *fired < sub.id);
             }
         }
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
             for it in all.iter_mut() {
-                if it.queued_in == mine {
-                    it.queued_in = parent;
+                if it.queued_in == sub.id {
+                    it.queued_in = sub.parent;
                 }
-                if it.fired_in == Some(mine) {
-                    it.fired_in = Some(parent);
+                if it.fired_in == Some(sub.id) {
+                    it.fired_in = Some(sub.parent);
                 }
             }
             all.retain(|it| it.fired_in != Some(it.queued_in));

@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::ffi::c_void;
 use std::rc::Rc;
 
 use pg::session::trigger_depth;
 use pg::transaction;
+use pg::transaction::Subtransaction;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::entry::Entry;
@@ -179,7 +179,7 @@ pub fn settle<'a>(changes: impl Iterator<Item = &'a Change>) -> (Vec<&'a Entry>,
 
 /// SAFETY: called by PostgreSQL; raises only before the commit. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument: *mut c_void) {
+pub unsafe fn at_transaction(event: XactEvent::Type) {
     use XactEvent::*;
     let is_something_left =
         || !PENDING.with_borrow(Vec::is_empty) || !DEFERRED.with_borrow(Vec::is_empty);
@@ -205,34 +205,28 @@ pub unsafe extern "C-unwind" fn at_transaction(event: XactEvent::Type, _argument
 }
 
 /// SAFETY: called by PostgreSQL; raises nothing.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: SubXactEvent::Type,
-    mine: SubTransactionId,
-    parent: SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: SubXactEvent::Type, sub: Subtransaction) {
     if event == SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
-        claims::forget_since(mine);
-        missing::forget_since(mine);
-        deferral::forget_since(mine);
-        DEFERRED.with_borrow_mut(|deferred| deferred.retain(|it| it.recorded_in < mine));
+        claims::forget_since(sub.id);
+        missing::forget_since(sub.id);
+        deferral::forget_since(sub.id);
+        DEFERRED.with_borrow_mut(|deferred| deferred.retain(|it| it.recorded_in < sub.id));
     }
     change_queues(|queue| match event {
-        _ if queue.touched_in < mine => {}
+        _ if queue.touched_in < sub.id => {}
         SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
-            queue.pending.retain(|it| it.recorded_in < mine);
+            queue.pending.retain(|it| it.recorded_in < sub.id);
             for it in &mut queue.pending {
-                it.written_in = it.written_in.filter(|written| *written < mine);
+                it.written_in = it.written_in.filter(|written| *written < sub.id);
             }
         }
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
             for it in &mut queue.pending {
-                if it.recorded_in == mine {
-                    it.recorded_in = parent;
+                if it.recorded_in == sub.id {
+                    it.recorded_in = sub.parent;
                 }
-                if it.written_in == Some(mine) {
-                    it.written_in = Some(parent);
+                if it.written_in == Some(sub.id) {
+                    it.written_in = Some(sub.parent);
                 }
             }
             queue.forget_settled();

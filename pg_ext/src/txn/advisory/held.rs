@@ -9,13 +9,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::ffi::c_void;
 use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::advisory::keeps_others_out;
 use fdw::session;
 use pg::guc::with_settings;
+use pg::transaction::Subtransaction;
 use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
 
@@ -354,7 +354,7 @@ fn before_commit() -> Result<(), Report> {
 
 /// Checks the locks before a commit, and forgets the transaction's locks at its end. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::*;
     // SAFETY: only this process's main thread writes the state that is read. A backend that ends commits once more, to
     // drop its temporary tables, and must not fail there.
@@ -377,13 +377,7 @@ pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _
 }
 
 /// Locks of a subtransaction pass to its parent, or end with it. A frame without destructors.
-#[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    _mine: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     use pg_sys::SubXactEvent::{SUBXACT_EVENT_ABORT_SUB, SUBXACT_EVENT_COMMIT_SUB};
     let ends = matches!(event, SUBXACT_EVENT_ABORT_SUB | SUBXACT_EVENT_COMMIT_SUB);
     if !ends || HELD.with_borrow(Vec::is_empty) {

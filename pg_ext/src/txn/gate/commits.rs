@@ -1,7 +1,6 @@
 //! Commits pass the gate: in at PRE_COMMIT, out when the second phase is over.
 
 use std::cell::Cell;
-use std::ffi::c_void;
 use std::time::{Duration, Instant};
 
 use pg::wait::WaitEvent;
@@ -28,10 +27,7 @@ pub fn exempt_process() {
 
 /// Enters the gate before a commit, and leaves it when the transaction ends. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{
         XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PREPARE,
     };

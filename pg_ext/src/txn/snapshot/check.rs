@@ -1,7 +1,5 @@
 //! Refuses what an isolation level cannot guarantee over several nodes.
 
-use std::ffi::c_void;
-
 use cluster::NodeId;
 use pg::Report;
 use pg::transaction::{is_in_block, isolation};
@@ -57,10 +55,7 @@ pub fn check_import() -> Result<(), Report> {
 
 /// Checks the isolation level before a commit. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     if event == pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT
         && isolation() >= pg_sys::XACT_REPEATABLE_READ
     {

@@ -2,9 +2,10 @@
 #![allow(unsafe_code)]
 
 use std::collections::HashSet;
-use std::ffi::{c_char, c_void};
+use std::ffi::c_char;
 
 use pg::syscache;
+use pg::transaction::Subtransaction;
 use pg::transaction::isolation;
 use pg::txn_local::{InTransaction, TxnLocal};
 use pgrx::prelude::*;
@@ -29,12 +30,7 @@ pub fn has_used_this_node() -> bool {
 
 /// What a subtransaction has read still counts after its rollback, which releases its locks. A frame without
 /// destructors.
-pub unsafe extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    _ended: pg_sys::SubTransactionId,
-    _parent: pg_sys::SubTransactionId,
-    _: *mut c_void,
-) {
+pub unsafe fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB
         && isolation() >= pg_sys::XACT_REPEATABLE_READ
         && !is_of_the_cluster()

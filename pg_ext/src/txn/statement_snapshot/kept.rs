@@ -7,7 +7,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::ffi::{CStr, c_void};
+use std::ffi::CStr;
 
 use cluster::txn::SnapshotName;
 use pg::Report;
@@ -202,10 +202,7 @@ unsafe fn drop_conditions(plan: *mut pg_sys::Plan) {
 }
 
 /// Releases the kept snapshots when the transaction ends. A frame without destructors.
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE};
     let ends_well = matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE);
     if !ends_well && event != XACT_EVENT_ABORT {

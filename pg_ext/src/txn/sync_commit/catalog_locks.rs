@@ -10,7 +10,7 @@
 //!   statement. So such a statement gives up after a timeout.
 
 use std::cell::Cell;
-use std::ffi::{c_int, c_void};
+use std::ffi::c_int;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use pg::compat::{self, raw};
@@ -98,7 +98,7 @@ pub unsafe fn explain_timeout() {
 
 /// The last step that may refuse a commit before the metadata log decides. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::*;
     // SAFETY: the variables belong to this backend. PRE_ events may raise, and this frame has nothing
     // to drop.

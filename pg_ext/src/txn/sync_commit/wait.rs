@@ -5,7 +5,6 @@
 //! for what concerns this node alone.
 
 use std::cell::Cell;
-use std::ffi::c_void;
 use std::time::Duration;
 
 use cluster::standby_sync::is_ours;
@@ -90,7 +89,7 @@ pub unsafe fn before_utility(statement: *const pg_sys::Node) {
 /// Defers interrupts as the last step before the commit record, so that earlier steps can be cancelled. A frame without
 /// destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn before_record(event: pg_sys::XactEvent::Type) {
     // SAFETY: reads variables of the backend. PRE_COMMIT may raise, and this frame has nothing to drop.
     unsafe {
         if event == pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT
@@ -109,7 +108,7 @@ pub unsafe extern "C-unwind" fn before_record(event: pg_sys::XactEvent::Type, _:
 /// Waits for the followers before the client or other nodes learn of a commit. PostgreSQL gives up its own wait at a
 /// cancel that is not deferred, and reports success.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(event: pg_sys::XactEvent::Type, _: *mut c_void) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     match event {
         XACT_EVENT_COMMIT | XACT_EVENT_PREPARE => {

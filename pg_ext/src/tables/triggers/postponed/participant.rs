@@ -1,13 +1,14 @@
 //! Keeps the events of foreign keys' triggers in a node session, and hands them back to PostgreSQL when asked.
 
 use std::cell::RefCell;
-use std::ffi::{CStr, c_char, c_void};
+use std::ffi::{CStr, c_char};
 use std::ptr::null_mut;
 
 use fdw::session::POSTPONING_STATEMENT;
 use pg::Report;
 use pg::compat::raw;
 use pg::lists::cells;
+use pg::transaction::Subtransaction;
 use pgrx::pg_sys::{self, Datum, ItemPointerData, Oid, QueryDesc, ResultRelInfo, SubTransactionId};
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
@@ -195,10 +196,7 @@ unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Repor
 
 /// Refuses to commit while a trigger has not fired. A frame without destructors.
 #[allow(unsafe_code)]
-pub unsafe extern "C-unwind" fn at_transaction(
-    event: pg_sys::XactEvent::Type,
-    _argument: *mut c_void,
-) {
+pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
     use pg_sys::XactEvent::{XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE};
     let are_any_left = !EVENTS.take().is_empty();
     if are_any_left && matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) {
@@ -212,13 +210,8 @@ pub unsafe extern "C-unwind" fn at_transaction(
 }
 
 /// Forgets the events of a subtransaction that is rolled back. Raises nothing.
-pub extern "C-unwind" fn at_subtransaction(
-    event: pg_sys::SubXactEvent::Type,
-    own: SubTransactionId,
-    _parent: SubTransactionId,
-    _argument: *mut c_void,
-) {
+pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, sub: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
-        EVENTS.with_borrow_mut(|events| events.retain(|it| it.subtransaction < own));
+        EVENTS.with_borrow_mut(|events| events.retain(|it| it.subtransaction < sub.id));
     }
 }
