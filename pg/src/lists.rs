@@ -46,3 +46,16 @@ pub fn list_of<T>(items: impl IntoIterator<Item = *mut T>) -> *mut pg_sys::List 
     // SAFETY: guarded calls that only allocate.
     items.fold(std::ptr::null_mut(), |list, item| unsafe { pg_sys::lappend(list, item.cast()) })
 }
+
+/// The entry of a range table with this index, which begins with 1. PostgreSQL's nodes have such indexes both signed
+/// and unsigned.
+///
+/// # Safety
+/// `range_table` is valid, and has that many entries.
+pub unsafe fn entry_at(
+    range_table: *const pg_sys::List,
+    index: impl Into<i64>,
+) -> *mut pg_sys::RangeTblEntry {
+    // SAFETY: the index lies within the list.
+    unsafe { pg_sys::list_nth(range_table, index.into() as i32 - 1).cast() }
+}

@@ -5,7 +5,7 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::length_checks::has_length_check;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::strings::bytes_of;
 use pgrx::pg_sys::{
     self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry, Var,
@@ -106,7 +106,7 @@ unsafe fn sorts_by_hidden_column(query: *const Query) -> bool {
             .map(|clause| pg_sys::get_sortgroupclause_expr(clause, q.targetList));
         let columns = sorted.filter(|value| (**value).type_ == NodeTag::T_Var);
         columns.map(|column| column.cast::<Var>()).any(|column| {
-            let entry: *mut RangeTblEntry = pg_sys::list_nth(q.rtable, 0).cast();
+            let entry = entry_at(q.rtable, 1);
             if (*column).varattno == 0 || (*column).varlevelsup != 0 {
                 return false;
             }

@@ -8,7 +8,7 @@
 
 use pg::Error;
 use pg::compat::{Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, JoinType, Node, NodeTag};
 
 use super::order::order_is_visible;
@@ -186,7 +186,7 @@ unsafe fn anchor(
             if let Some(table) = tables.iter().find(|table| table.place == (at, index)) {
                 return Some(table.clone());
             }
-            let entry = pg_sys::list_nth((*query).rtable, index as i32 - 1).cast();
+            let entry = entry_at((*query).rtable, index);
             let inner = levels.behind(at, entry)?;
             anchor(levels, pins, tables, inner)
                 .filter(|table| stays_apart(levels, pins, inner, table.place, &table.key))

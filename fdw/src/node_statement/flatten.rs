@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RangeTblEntry};
 
 use super::query_checks::refers_to_outer_query;
@@ -55,7 +55,7 @@ unsafe fn pull_up_subquery(query: *mut Query) -> Option<*mut Query> {
             return None;
         }
         let copy: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*copy).rtable, 0).cast();
+        let entry = entry_at((*copy).rtable, 1);
         if !Clauses::of_entry(&*entry).are_among(&[Clause::Subquery, Clause::Lateral]) {
             return None;
         }

@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 use cluster::TableId;
 use pg::Error;
 use pg::compat::{Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, CommonTableExpr, Node, Query, RangeTblEntry};
 
 use super::correlated::join_with_selects;
@@ -82,7 +82,7 @@ pub unsafe fn gather(query: *mut Query) -> Result<Option<Gathered>, Error> {
 pub unsafe fn bring_to(query: *mut Query, anchor: u32) -> Result<Option<Gathered>, Error> {
     // SAFETY: `query` is valid, and `anchor` is an index of its range table.
     unsafe {
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, anchor as i32 - 1).cast();
+        let entry = entry_at((*query).rtable, anchor);
         let (relid, key) = ((*entry).relid, hash_key((*entry).relid)?);
         let Some(map) = cluster_map::map() else { return Ok(None) };
         let Some(group) = map.colocation_group(relid)? else { return Ok(None) };
@@ -290,7 +290,7 @@ impl Parts {
                 // SAFETY: the statement is still valid, and `table.place` names one of its entries.
                 let columns = unsafe {
                     let query = levels.level(table.place.0).query;
-                    columns_of(pg_sys::list_nth((*query).rtable, table.place.1 as i32 - 1).cast())
+                    columns_of(entry_at((*query).rtable, table.place.1))
                 };
                 if joined_on(pins, table.place, &columns, &to).is_some() {
                     part = Part::Entry(table.place.0, table.place.1);
@@ -344,8 +344,7 @@ impl Moving<'_> {
     ) -> Option<()> {
         // SAFETY: queries of the caller's copy.
         unsafe {
-            let entry: *mut RangeTblEntry =
-                pg_sys::list_nth((*inner).rtable, place.1 as i32 - 1).cast();
+            let entry = entry_at((*inner).rtable, place.1);
             let (mut columns, relid, all) = (columns_of(entry), (*entry).relid, rows);
             let (conditions, share) = self.restricting_conditions(place, relid, &columns, rows);
             let first = self.next;
@@ -361,7 +360,7 @@ impl Moving<'_> {
                 && let Some(key) = joined_on(self.pins, place, &columns, &self.to)
             {
                 let distinct = |number| distinct_values(relid, number, all);
-                let entry = pg_sys::list_nth((*inner).rtable, place.1 as i32 - 1).cast();
+                let entry = entry_at((*inner).rtable, place.1);
                 let name = name_of(entry, &key);
                 let source = exchanging.exchange(source, entry, &key, first, rows, distinct)?;
                 let (query, column) = ((*entry).subquery, (first - FIRST) as usize);

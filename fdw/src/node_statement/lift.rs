@@ -7,7 +7,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
 use pg::{compat, strings};
 use pgrx::pg_sys::{self, Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
@@ -152,8 +152,7 @@ impl Lift {
         // SAFETY: a Var of the query's own range table; new nodes are allocated here.
         unsafe {
             let number = index as i32;
-            let entry: *mut RangeTblEntry =
-                pg_sys::list_nth((*self.query).rtable, number - 1).cast();
+            let entry = entry_at((*self.query).rtable, number);
             let is_table = (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
                 && is_always_there((*self.query).jointree.cast(), index);
             if self.kind == Kind::Groups || !is_table {

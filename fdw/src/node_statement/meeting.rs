@@ -2,7 +2,8 @@
 #![allow(unsafe_code)]
 
 use pg::Error;
-use pgrx::pg_sys::{self, Query};
+use pg::lists::entry_at;
+use pgrx::pg_sys::Query;
 
 use super::apart::leading;
 use super::exchange::is_forced;
@@ -104,7 +105,7 @@ unsafe fn by_join_columns(
         // SAFETY: the statement is still valid; an entry of that query's range table.
         let columns = unsafe {
             let query = levels.level(table.place.0).query;
-            columns_of(pg_sys::list_nth((*query).rtable, table.place.1 as i32 - 1).cast())
+            columns_of(entry_at((*query).rtable, table.place.1))
         };
         for column in columns {
             let found = pins.equal_columns(table.place, &column).into_iter();
@@ -112,8 +113,7 @@ unsafe fn by_join_columns(
         }
     }
     // SAFETY: `query` is valid, and the anchor is in its range table.
-    let mut columns =
-        unsafe { columns_of(pg_sys::list_nth((*query).rtable, anchor.place.1 as i32 - 1).cast()) };
+    let mut columns = unsafe { columns_of(entry_at((*query).rtable, anchor.place.1)) };
     columns.retain(|column| equal.iter().any(|found| found.2 == column.attribute));
     // More distinct values give parts of more even size.
     let values = |column: &KeyColumn| {

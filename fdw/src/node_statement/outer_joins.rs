@@ -11,12 +11,12 @@ use std::ptr::null_mut;
 
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
 use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::query_checks::{
-    can_be_read_twice, entry, has_join_alias, is_repeatable, refers_to_outer_query, refused,
+    can_be_read_twice, has_join_alias, is_repeatable, refers_to_outer_query, refused,
 };
 use super::source::columns_read;
 use super::split::{Place, split};
@@ -78,7 +78,7 @@ pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
             match split(select, Place::Single) {
                 Ok(Some(outer)) => {
                     (*outer).targetList = filled((*outer).targetList, &columns);
-                    put_subquery(entry(query, index), outer);
+                    put_subquery(entry_at((*query).rtable, index), outer);
                     has_changed = true;
                 }
                 Ok(None) => {}
@@ -133,7 +133,7 @@ unsafe fn is_sharded(query: *mut Query, at: *mut Node) -> Result<bool, Error> {
         if (*at).type_ != NodeTag::T_RangeTblRef {
             return Ok(false);
         }
-        is_sharded_table(entry(query, (*at.cast::<pg_sys::RangeTblRef>()).rtindex))
+        is_sharded_table(entry_at((*query).rtable, (*at.cast::<pg_sys::RangeTblRef>()).rtindex))
     }
 }
 
@@ -204,7 +204,7 @@ unsafe fn select(query: *mut Query, table: &Joined) -> Option<(*mut Query, Vec<C
     // SAFETY: the caller's query; copies and nodes made here.
     unsafe {
         let index = table.index;
-        let original = entry(query, index);
+        let original = entry_at((*query).rtable, index);
         if !Clauses::of_entry(&*original).are_among(&[Clause::Table, Clause::Only, Clause::Policy])
         {
             return None;

@@ -4,7 +4,7 @@
 
 use std::ptr::null_mut;
 
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pg::{Error, callback};
@@ -169,7 +169,7 @@ unsafe fn make_plan(
         let fragment = Fragment::from_list((*path).custom_private);
         let scan: *mut CustomScan = make_node(NodeTag::T_CustomScan);
         let index = (*rel).relid as i32;
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();
+        let entry = entry_at((*(*root).parse).rtable, index);
         if let Some(child) = cells::<Plan>(children).next() {
             // Conditions on the fragment's rows are checked once, for those of all nodes.
             let is_gate = (*child).type_ == NodeTag::T_Result && !(*child).lefttree.is_null();

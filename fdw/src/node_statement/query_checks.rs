@@ -3,7 +3,7 @@
 use std::ffi::c_void;
 
 use pg::compat::{Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::{Error, Report};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
@@ -109,12 +109,6 @@ unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void) ->
     }
 }
 
-#[allow(unsafe_code)]
-pub unsafe fn entry(query: *const Query, index: i32) -> *mut RangeTblEntry {
-    // SAFETY: an index of the query's own range table.
-    unsafe { pg_sys::list_nth((*query).rtable, index - 1).cast() }
-}
-
 /// Whether a copy of an expression gives the same in another query. A sub-select in it may read a
 /// WITH query, which is not copied along.
 ///
@@ -135,7 +129,7 @@ pub unsafe fn is_repeatable(expression: *mut Node) -> bool {
 pub unsafe fn can_be_read_twice(query: *const Query, index: i32) -> bool {
     // SAFETY: the entry and its expressions belong to a valid query.
     unsafe {
-        let entry = entry(query, index);
+        let entry = entry_at((*query).rtable, index);
         Clauses::of_entry(&*entry).all(|clause| match clause {
             Clause::Table | Clause::Only => true,
             Clause::Policy => is_repeatable((*entry).securityQuals.cast()),

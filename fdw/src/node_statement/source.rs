@@ -5,12 +5,10 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::{cells, list_of};
+use pg::lists::{cells, entry_at, list_of};
 use pg::nodes;
 use pg::nodes::make_node;
-use pgrx::pg_sys::{
-    self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry,
-};
+use pgrx::pg_sys::{self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind};
 
 use super::distinct::is_same_if_equal;
 use super::grouping::clause_for;
@@ -31,7 +29,7 @@ use crate::types::equality_operator;
 pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Option<*mut Query> {
     // SAFETY: `query` is the caller's own copy.
     unsafe {
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index as i32 - 1).cast();
+        let entry = entry_at((*query).rtable, index);
         let stands_alone = Clauses::of_entry(&*entry).all(|clause| match clause {
             Clause::Table | Clause::Only | Clause::WithReference => true,
             // The copy of the entry keeps these.
@@ -344,8 +342,7 @@ unsafe extern "C-unwind" fn visit_used(node: *mut Node, context: *mut c_void) ->
                     return false;
                 };
                 let number = i32::from(column.number);
-                let entry: *mut RangeTblEntry =
-                    pg_sys::list_nth((*used).rtable, column.entry as i32 - 1).cast();
+                let entry = entry_at((*used).rtable, column.entry);
                 if (*entry).rtekind == RTEKind::RTE_JOIN && number > 0 {
                     // A join's column is a column of one of its sides, or made of both.
                     let depth = std::mem::take(&mut (*used).depth);

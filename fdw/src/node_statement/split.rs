@@ -7,7 +7,7 @@ use std::ptr::null_mut;
 use cluster::TableId;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
 use pg::strings::string_node;
 use pgrx::pg_sys::{
@@ -559,8 +559,7 @@ pub unsafe fn sql_of(query: *mut Query) -> Vec<u8> {
     unsafe {
         if matches!((*query).commandType, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) {
             // A target that came through a view is still marked as part of FROM.
-            let target: *mut RangeTblEntry =
-                pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
+            let target = entry_at((*query).rtable, (*query).resultRelation);
             (*target).inFromCl = false;
         }
         statement(query)

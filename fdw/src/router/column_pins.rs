@@ -6,7 +6,7 @@ use std::cell::RefCell;
 
 use pg::Report;
 use pg::compat::{Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, Node};
 
 use super::column_ref::OwnColumn;
@@ -342,7 +342,7 @@ impl ColumnPins<'_> {
         // SAFETY: the statement is still valid; range table indexes are the analysis's own.
         unsafe {
             let outer = self.levels.level(column.0).query;
-            let entry = pg_sys::list_nth((*outer).rtable, column.1 as i32 - 1).cast();
+            let entry = entry_at((*outer).rtable, column.1);
             let inner = self.levels.behind(column.0, entry)?;
             let query = self.levels.level(inner).query;
             if !(*query).setOperations.is_null()
@@ -418,8 +418,7 @@ unsafe fn only_value(query: *const pg_sys::Query, node: *mut Node) -> Option<*mu
     // SAFETY: an expression of that query; casts follow the tags.
     unsafe {
         let column = OwnColumn::of(node).filter(|column| column.is_ordinary())?;
-        let entry: *const pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, column.entry as i32 - 1).cast();
+        let entry = entry_at((*query).rtable, column.entry);
         let mut rows = cells::<pg_sys::List>((*entry).values_lists);
         let (Some(row), None) = (rows.next(), rows.next()) else { return None };
         let value = pg_sys::list_nth(row, i32::from(column.number) - 1).cast();

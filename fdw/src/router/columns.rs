@@ -8,10 +8,8 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::compat;
-use pg::lists::{cells, int_list, ints};
-use pgrx::pg_sys::{
-    self, AttrMap, CmdType, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry,
-};
+use pg::lists::{cells, entry_at, int_list, ints};
+use pgrx::pg_sys::{self, AttrMap, CmdType, List, Node, NodeTag, Query, TargetEntry};
 
 use super::column_ref::ColumnRef;
 
@@ -44,7 +42,7 @@ pub unsafe fn renumber(query: *mut Query, index: i32, leaf: pg_sys::Oid, map: *c
         let mapped =
             pg_sys::map_variable_attnos(query.cast(), index, 0, map, no_type, &mut whole_row);
         *query = std::ptr::read(mapped.cast::<Query>());
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index - 1).cast();
+        let entry = entry_at((*query).rtable, index);
         if let Some(alias) = (*entry).alias.as_mut() {
             // The aliases are in the parent's order, so use the leaf's own names.
             alias.colnames = null_mut();
@@ -94,8 +92,7 @@ unsafe fn renumber_in_joins(query: *mut Query, item: *mut Node, index: i32, map:
             }
         } else if (*item).type_ == NodeTag::T_JoinExpr {
             let join = &*item.cast::<pg_sys::JoinExpr>();
-            let entry: *mut RangeTblEntry =
-                pg_sys::list_nth((*query).rtable, join.rtindex - 1).cast();
+            let entry = entry_at((*query).rtable, join.rtindex);
             let (left, right) = (&raw mut (*entry).joinleftcols, &raw mut (*entry).joinrightcols);
             for (side, columns) in [(join.larg, left), (join.rarg, right)] {
                 if (*side).type_ == NodeTag::T_RangeTblRef

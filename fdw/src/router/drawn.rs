@@ -8,10 +8,10 @@
 use std::ffi::{CStr, c_void};
 
 use pg::compat;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::depends_on_rows;
 use pg::strings::string_node;
-use pgrx::pg_sys::{self, CmdType, FuncExpr, Node, NodeTag, Query, RangeTblEntry};
+use pgrx::pg_sys::{self, CmdType, FuncExpr, Node, NodeTag, Query};
 
 use super::merge::{actions, add_columns_of, add_output, select_from_source};
 use super::rows::put_subquery;
@@ -63,7 +63,7 @@ pub unsafe fn draw_with_source(query: *mut Query, source: u32) {
         // Policies may contain sub-selects.
         (*select).hasSubLinks = (*query).hasSubLinks;
         (*select).hasRowSecurity = (*query).hasRowSecurity;
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, source as i32 - 1).cast();
+        let entry = entry_at((*query).rtable, source);
         put_subquery(entry, select);
         (*entry).eref = pg_sys::copyObjectImpl((*entry).eref.cast()).cast();
         for (number, call) in (columns + 1..).zip(drawn.calls) {

@@ -8,7 +8,7 @@
 use std::rc::Rc;
 
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::{Report, nodes};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
@@ -348,8 +348,7 @@ impl Equalities<'_> {
                 return None;
             }
             let query = self.levels.level(level).query;
-            let entry: *const pg_sys::RangeTblEntry =
-                pg_sys::list_nth((*query).rtable, column.entry as i32 - 1).cast();
+            let entry = entry_at((*query).rtable, column.entry);
             match (*entry).rtekind {
                 pg_sys::RTEKind::RTE_RELATION
                 | pg_sys::RTEKind::RTE_SUBQUERY

@@ -11,7 +11,7 @@ use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use pg::functions::own_function;
-use pg::lists::{cells, list_of};
+use pg::lists::{cells, entry_at, list_of};
 use pg::nodes::{make_node, parameter};
 use pg::plans::inherit_init_plan_parameters;
 use pg::strings::string_node;
@@ -91,7 +91,7 @@ pub unsafe fn put_apart(
     // SAFETY: `query` is the caller's own copy; the conditions read nothing but the entry; new nodes are allocated
     // here.
     unsafe {
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, index as i32 - 1).cast();
+        let entry = entry_at((*query).rtable, index);
         let (names, values) = compat::columns_of(entry, true);
         let mut columns = Vec::new();
         for (number, value) in (1..).zip(cells::<Node>(values)) {

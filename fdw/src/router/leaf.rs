@@ -4,7 +4,7 @@
 use std::ffi::c_char;
 
 use pg::compat;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, CmdType, RTEKind};
 
 use super::column_pins::Place;
@@ -28,8 +28,7 @@ pub unsafe fn over_leaves(
         let copy: *mut pg_sys::Query = pg_sys::copyObjectImpl(query.cast()).cast();
         if matches!((*copy).commandType, CmdType::CMD_UPDATE | CmdType::CMD_DELETE) {
             // A target that came through a view is still marked as part of FROM.
-            let target: *mut pg_sys::RangeTblEntry =
-                pg_sys::list_nth((*copy).rtable, (*copy).resultRelation - 1).cast();
+            let target = entry_at((*copy).rtable, (*copy).resultRelation);
             (*target).inFromCl = false;
         }
         // Statistics and EXPLAIN count the statement, not its parts.

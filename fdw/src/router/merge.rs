@@ -11,7 +11,7 @@
 use std::ffi::CStr;
 use std::ptr::null_mut;
 
-use pg::lists::{cells, list_of, oids};
+use pg::lists::{cells, entry_at, list_of, oids};
 use pg::nodes::type_of;
 use pg::strings::string_node;
 use pg::{Error, compat};
@@ -279,7 +279,7 @@ pub(super) unsafe fn select_from_source(
 ) -> (*mut Query, *mut RangeTblEntry) {
     // SAFETY: `query` is the caller's own MERGE, `source` its source; a copy, and nodes made here.
     unsafe {
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*query).rtable, source as i32 - 1).cast();
+        let entry = entry_at((*query).rtable, source);
         let inner: *mut RangeTblEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
         pg_sys::ChangeVarNodes((*inner).securityQuals.cast(), source as i32, 1, 0);
         // The policies of a table refer to the table itself, which moves with them.
@@ -302,9 +302,7 @@ unsafe fn cut(
     // SAFETY: a copy of a valid MERGE, and nodes made here.
     unsafe {
         let query: *mut Query = pg_sys::copyObjectImpl(query.cast()).cast();
-        let at = |index: u32| -> *mut RangeTblEntry {
-            pg_sys::list_nth((*query).rtable, index as i32 - 1).cast()
-        };
+        let at = |index: u32| -> *mut RangeTblEntry { entry_at((*query).rtable, index) };
         let relid = (*at((*query).resultRelation as u32)).relid;
         // It runs for each remainder, and would take the rows of the leaf's other ones for unmatched.
         if compat::acts_without_source(query) {

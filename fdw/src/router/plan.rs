@@ -4,7 +4,7 @@
 use std::ffi::c_char;
 use std::ptr::null_mut;
 
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pg::syscache::relation_kind;
@@ -251,8 +251,7 @@ unsafe fn scan(
                 (*scan).custom_relids = pg_sys::bms_add_member((*scan).custom_relids, index as i32);
             }
             let rtable = (*levels.level(at).query).rtable;
-            let entry: *const pg_sys::RangeTblEntry =
-                pg_sys::list_nth(rtable, index as i32 - 1).cast();
+            let entry = entry_at(rtable, index);
             let mode = (*entry).rellockmode;
             match parents.iter().position(|parent| *parent == relid) {
                 Some(known) => modes[known] = modes[known].max(mode),

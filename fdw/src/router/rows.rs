@@ -7,7 +7,7 @@
 use std::ffi::CStr;
 use std::ptr::null_mut;
 
-use pg::lists::{cells, list_of};
+use pg::lists::{cells, entry_at, list_of};
 use pg::nodes::{depends_on_rows, make_node};
 use pg::{Error, Report, strings};
 use pgrx::pg_sys::{self, CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
@@ -38,7 +38,7 @@ unsafe fn source_of(query: *const pg_sys::Query) -> Option<(i32, *mut pg_sys::Ra
             return None;
         }
         let index = (*item.cast::<pg_sys::RangeTblRef>()).rtindex;
-        let entry: *mut pg_sys::RangeTblEntry = pg_sys::list_nth((*query).rtable, index - 1).cast();
+        let entry = entry_at((*query).rtable, index);
         Some((index, entry))
     }
 }

@@ -10,7 +10,7 @@
 use std::ffi::c_void;
 
 use pg::length_checks::spell_out_length_checks;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::{depends_on_rows, type_of};
 use pg::strings::{string_node, text_of};
 use pg::{Error, compat};
@@ -153,8 +153,7 @@ unsafe fn column_may_leak(levels: &Levels, at: usize, column: OwnColumn) -> bool
     // SAFETY: the column's entry is in the range table, and lists hold what analysis put there.
     unsafe {
         let rtable = (*levels.level(at).query).rtable;
-        let entry: *mut pg_sys::RangeTblEntry =
-            pg_sys::list_nth(rtable, column.entry as i32 - 1).cast();
+        let entry = entry_at(rtable, column.entry);
         let is_meant = |number: i16| column.number == 0 || column.number == number;
         if (*entry).rtekind == RTEKind::RTE_JOIN {
             let sources = (1..).zip(cells::<Node>((*entry).joinaliasvars));
@@ -221,8 +220,8 @@ unsafe fn barrier_around(levels: &Levels, at: usize) -> Option<usize> {
         let (Some(outer), Role::From(index)) = (level.outer, level.role) else { return false };
         // SAFETY: the index is of the query around.
         unsafe {
-            let entry = pg_sys::list_nth((*levels.level(outer).query).rtable, index as i32 - 1);
-            (*entry.cast::<pg_sys::RangeTblEntry>()).security_barrier
+            let entry = entry_at((*levels.level(outer).query).rtable, index);
+            (*entry).security_barrier
         }
     })
 }
@@ -349,8 +348,7 @@ unsafe fn extract_checks(query: *mut pg_sys::Query) -> Result<Vec<Check>, Error>
         if options.is_null() {
             return Ok(Vec::new());
         }
-        let target: *mut pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
+        let target = entry_at((*query).rtable, (*query).resultRelation);
         let mut checks = Vec::new();
         for option in cells::<pg_sys::WithCheckOption>(options) {
             let condition: *mut Node = (*option).qual.cast();
@@ -379,8 +377,7 @@ unsafe fn check_merge(query: *mut pg_sys::Query) -> Result<(), Error> {
     use pg_sys::WCOKind::*;
     // SAFETY: a copy; lists hold what analysis has put there.
     unsafe {
-        let target: *mut pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
+        let target = entry_at((*query).rtable, (*query).resultRelation);
         for option in cells::<pg_sys::WithCheckOption>((*query).withCheckOptions) {
             let condition: *mut Node = (*option).qual.cast();
             let held_before = cells::<Node>((*target).securityQuals)
@@ -419,8 +416,7 @@ unsafe fn guard(
     // SAFETY: a copy of a valid query; new nodes are allocated here.
     unsafe {
         let target = (*query).resultRelation;
-        let entry: *const pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, target - 1).cast();
+        let entry = entry_at((*query).rtable, target);
         let read = OwnColumn::numbers_in((*option).qual, target as u32);
         let reads = |attribute: i16| read.contains(&attribute);
         let command = (*action).commandType;
@@ -532,8 +528,7 @@ pub unsafe fn may_change(
     // SAFETY: `query` is a valid statement that writes, and its target is locked; the target is an entry of the range
     // table.
     unsafe {
-        let target: *const pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
+        let target = entry_at((*query).rtable, (*query).resultRelation);
         cells::<pg_sys::TargetEntry>(assigned)
             .any(|entry| !(*entry).resjunk && counts((*entry).resno))
             || has_generated_or_triggers((*target).relid, counts, CmdType::CMD_UPDATE)

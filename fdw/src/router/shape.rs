@@ -7,7 +7,7 @@ use std::ptr::null_mut;
 
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
 use super::column_names::{merges_generated_name, misprinted_name};
@@ -119,8 +119,7 @@ pub unsafe fn check_level(level: &Level) -> Result<(), Error> {
             return refuse("it is a set operation whose results name objects");
         }
         for clause in cells::<pg_sys::RowMarkClause>(q.rowMarks) {
-            let entry: *const pg_sys::RangeTblEntry =
-                pg_sys::list_nth(q.rtable, (*clause).rti as i32 - 1).cast();
+            let entry = entry_at(q.rtable, (*clause).rti);
             if level.outer.is_some() || (*entry).rtekind != RTEKind::RTE_RELATION {
                 return refuse("it locks rows of a subquery");
             }

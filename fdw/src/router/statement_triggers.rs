@@ -3,7 +3,7 @@
 #![allow(unsafe_code)]
 
 use pg::compat::raw;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, CmdType, EState, ResultRelInfo};
 
 use super::merge::actions;
@@ -41,8 +41,7 @@ impl StatementTriggers {
                 (*query).commandType == command
                     || actions(query).any(|action| (*action).commandType == command)
             };
-            let entry: *const pg_sys::RangeTblEntry =
-                pg_sys::list_nth((*query).rtable, target as i32 - 1).cast();
+            let entry = entry_at((*query).rtable, target);
             let relation = pg_sys::table_open((*entry).relid, pg_sys::NoLock as i32);
             if let Some(t) = (*relation).trigdesc.as_ref() {
                 let conflicts = (*query).onConflict.as_ref().is_some_and(|conflict| {

@@ -6,7 +6,7 @@
 //! first pass, and only such a scan: the rows of a whole table are many.
 #![allow(unsafe_code)]
 
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::pg_sys::{self, NodeTag};
 
 use crate::placement::Placement;
@@ -128,8 +128,8 @@ unsafe fn target_of(query: *const pg_sys::Query) -> Option<pg_sys::Oid> {
     unsafe {
         let target = (*query).resultRelation;
         (target > 0).then(|| {
-            let entry = pg_sys::list_nth((*query).rtable, target - 1);
-            (*entry.cast::<pg_sys::RangeTblEntry>()).relid
+            let entry = entry_at((*query).rtable, target);
+            (*entry).relid
         })
     }
 }

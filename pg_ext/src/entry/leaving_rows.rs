@@ -4,7 +4,7 @@
 //! partitioned table the triggers for UPDATE come first, and see and change the new row.
 #![allow(unsafe_code)]
 
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::{Report, compat};
 use pgrx::prelude::*;
 use pgrx::{AnyElement, FromDatum};
@@ -69,9 +69,8 @@ fn statement_locks_rows_of(relid: pg_sys::Oid) -> bool {
         let statement = pg_sys::ActivePortal.as_ref().and_then(|portal| portal.queryDesc.as_ref());
         let Some(plan) = statement.and_then(|it| it.plannedstmt.as_ref()) else { return false };
         cells::<pg_sys::PlanRowMark>(plan.rowMarks).any(|mark| {
-            let entry = pg_sys::list_nth(plan.rtable, (*mark).rti as i32 - 1);
-            (*mark).strength == pg_sys::LockClauseStrength::LCS_FORUPDATE
-                && (*entry.cast::<pg_sys::RangeTblEntry>()).relid == relid
+            let entry = entry_at(plan.rtable, (*mark).rti);
+            (*mark).strength == pg_sys::LockClauseStrength::LCS_FORUPDATE && (*entry).relid == relid
         })
     }
 }

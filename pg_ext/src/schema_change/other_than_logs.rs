@@ -5,7 +5,7 @@
 use std::cell::Cell;
 
 use pg::compat;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::relation::relation_of;
 use pgrx::prelude::*;
 
@@ -49,8 +49,7 @@ pub unsafe fn writes_nothing_else(statement: *mut pg_sys::QueryDesc) -> bool {
         count > 0
             && (0..count).all(|at| {
                 let index = pg_sys::list_nth_int(written, at);
-                let entry: *mut pg_sys::RangeTblEntry =
-                    pg_sys::list_nth((*planned).rtable, index - 1).cast();
+                let entry = entry_at((*planned).rtable, index);
                 registry.logged_of((*entry).relid).is_some()
             })
     }

@@ -47,12 +47,3 @@ pub unsafe fn make_call(function: Oid, result: Oid, arguments: *mut List) -> *mu
         pg_sys::makeFuncExpr(function, result, arguments, InvalidOid, InvalidOid, form).cast()
     }
 }
-
-/// The entry of a range table with this index, which begins with 1.
-///
-/// SAFETY: `range_table` is valid, and has that many entries.
-#[allow(unsafe_code)]
-pub unsafe fn entry_at(range_table: *mut List, index: u32) -> *mut pg_sys::RangeTblEntry {
-    // SAFETY: the index lies within the list.
-    unsafe { pg_sys::list_nth(range_table, index as i32 - 1).cast() }
-}

@@ -10,12 +10,12 @@ use std::cell::RefCell;
 use std::ffi::c_void;
 
 use pg::functions::own_function;
-use pg::lists::{cells, list_of};
+use pg::lists::{cells, entry_at, list_of};
 use pg::rows::Required;
 use pg::{Report, compat};
 use pgrx::prelude::*;
 
-use super::calls::{entry_at, make_call};
+use super::calls::make_call;
 use crate::catalog::relation::is_leaf_schema;
 
 /// An offset on a page of 8 kB needs 9 bits of 16.
@@ -178,7 +178,7 @@ impl Rewriter {
             let Some(query) = around.and_then(|at| self.queries.get(at)) else { return false };
             i32::from((*variable).varattno) == pg_sys::SelfItemPointerAttributeNumber
                 && (*variable).varno > 0
-                && is_partitioned_leaf(entry_at((**query).rtable, (*variable).varno as u32))
+                && is_partitioned_leaf(entry_at((**query).rtable, (*variable).varno))
         }
     }
 

@@ -4,7 +4,7 @@
 use std::ptr::null_mut;
 
 use pg::callback;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pgrx::pg_sys::{
@@ -68,8 +68,7 @@ unsafe extern "C-unwind" fn plan(
         callback(|| {
             let scan: *mut CustomScan = make_node(NodeTag::T_CustomScan);
             let index = (*rel).relid as i32;
-            let entry: *mut RangeTblEntry =
-                pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();
+            let entry = entry_at((*(*root).parse).rtable, index);
             let values: *mut List =
                 cells::<List>((*path).custom_private).last().unwrap_or_default();
             (*scan).custom_exprs = cells::<Node>(values).fold(null_mut(), |list, value| {

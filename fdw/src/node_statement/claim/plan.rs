@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use pg::Error;
 use pg::compat::{Clause, Clauses};
-use pg::lists::{cells, int_list, ints};
+use pg::lists::{cells, entry_at, int_list, ints};
 use pg::nodes::{make_node, parameter};
 use pgrx::pg_sys::{self, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
 
@@ -37,8 +37,8 @@ impl Claim {
         unsafe {
             let mark: *const pg_sys::RowMarkClause =
                 pg_sys::list_nth((*self.lock).rowMarks, 0).cast();
-            let entry = pg_sys::list_nth((*self.lock).rtable, (*mark).rti as i32 - 1);
-            (*entry.cast::<RangeTblEntry>()).relid
+            let entry = entry_at((*self.lock).rtable, (*mark).rti);
+            (*entry).relid
         }
     }
 
@@ -78,7 +78,7 @@ pub unsafe fn claim(query: *mut Query, tables: &[Table]) -> Result<Option<*mut Q
             return Ok(None);
         };
         let is_table = |index: u32| {
-            let entry: *const RangeTblEntry = pg_sys::list_nth(q.rtable, index as i32 - 1).cast();
+            let entry = entry_at(q.rtable, index);
             Clauses::of_entry(&*entry).are_among(&[Clause::Table, Clause::Only, Clause::Policy])
         };
         let handled = [Clause::OrderBy, Clause::Limit, Clause::RowLocks];

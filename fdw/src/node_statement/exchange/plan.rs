@@ -4,7 +4,7 @@
 use std::ptr::null_mut;
 
 use cluster::TableId;
-use pg::lists::{cells, int_list, list_of};
+use pg::lists::{cells, entry_at, int_list, list_of};
 use pg::nodes::{make_node, parameter, type_of};
 use pg::strings::{string_node, text_of};
 use pgrx::pg_sys::{self, Aggref, CmdType, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
@@ -253,8 +253,7 @@ impl Exchanging {
             (*call).funcretset = true;
             (*item).funcexpr = call.cast();
             (*item).funccolcount = types.len() as i32;
-            let function: *mut RangeTblEntry =
-                pg_sys::list_nth((*(*entry).subquery).rtable, 0).cast();
+            let function = entry_at((*(*entry).subquery).rtable, 1);
             (*item).funccolnames =
                 pg_sys::copyObjectImpl((*(*function).eref).colnames.cast()).cast();
             for (kind, ..) in &types {

@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use cluster::sharding::{Exchange, Kept};
 use pg::compat::raw;
-use pg::lists::{self, cells, int_list, ints, list_of};
+use pg::lists::{self, cells, entry_at, int_list, ints, list_of};
 use pg::nodes::make_node;
 use pg::strings::text_of;
 use pg::{Error, Report, callback};
@@ -153,7 +153,7 @@ unsafe fn make_plan(
     // SAFETY: the planner's pointers outlive this call; new nodes are allocated here.
     unsafe {
         let index = (*rel).relid as i32;
-        let entry: *mut RangeTblEntry = pg_sys::list_nth((*(*root).parse).rtable, index - 1).cast();
+        let entry = entry_at((*(*root).parse).rtable, index);
         let Some(item) = call_in(entry) else {
             return Err(
                 Report::internal("exchanged rows are planned without their function").into()

@@ -9,6 +9,7 @@ use std::ffi::{CStr, c_char, c_void};
 
 use cluster::sharding::Share;
 use fdw::node_statement;
+use pg::lists::entry_at;
 use pg::{Report, compat, lists};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
@@ -142,8 +143,7 @@ unsafe fn refuse_writes(query: *mut pg_sys::Query) -> Result<(), Report> {
     unsafe {
         let target = (*query).resultRelation;
         if target > 0 {
-            let entry: *mut pg_sys::RangeTblEntry =
-                pg_sys::list_nth((*query).rtable, target - 1).cast();
+            let entry = entry_at((*query).rtable, target);
             let table = table_behind(&*entry);
             if is_off_limits(table) && !is_referential_action() && !settings::restoring() {
                 return Err(ddl::direct_change_error(table));
@@ -167,8 +167,7 @@ fn table_behind(entry: &pg_sys::RangeTblEntry) -> pg_sys::Oid {
             if pg_sys::view_query_is_auto_updatable(query, false).is_null() {
                 let from: *mut pg_sys::RangeTblRef =
                     pg_sys::list_nth((*(*query).jointree).fromlist, 0).cast();
-                let base: *mut pg_sys::RangeTblEntry =
-                    pg_sys::list_nth((*query).rtable, (*from).rtindex - 1).cast();
+                let base = entry_at((*query).rtable, (*from).rtindex);
                 (rel, kind) = ((*base).relid, (*base).relkind);
             }
         }

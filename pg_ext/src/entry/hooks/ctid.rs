@@ -9,7 +9,7 @@ use std::iter::successors;
 use std::ptr::null_mut;
 
 use fdw::router::{ColumnRef, Levels, hash_key, same_for_all_rows, under_relabelling};
-use pg::lists::{cells, list_of};
+use pg::lists::{cells, entry_at, list_of};
 use pg::strings::text_of;
 use pg::{Report, syscache};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
@@ -70,8 +70,8 @@ pub unsafe fn check_comparisons(
             let mut found = Comparisons::default();
             pg_sys::query_tree_walker(level.query, Some(visit), (&raw mut found).cast(), 0);
             let table_of = |operand: &Operand| {
-                let entry = pg_sys::list_nth((*level.query).rtable, operand.table as i32 - 1);
-                (*entry.cast::<pg_sys::RangeTblEntry>()).relid
+                let entry = entry_at((*level.query).rtable, operand.table);
+                (*entry).relid
             };
             let of_any_ctid =
                 found.of_ctid.iter().chain(&found.others).filter(|it| it.column == CTID);

@@ -8,7 +8,7 @@ use std::ffi::{CStr, c_char, c_void};
 
 use pg::Report;
 use pg::compat::raw;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -56,8 +56,7 @@ pub unsafe fn is_into_sharded(query: *mut pg_sys::Query) -> Result<bool, Report>
         if (*query).commandType != pg_sys::CmdType::CMD_MERGE {
             return Ok(false);
         }
-        let entry: *mut pg_sys::RangeTblEntry =
-            pg_sys::list_nth((*query).rtable, (*query).resultRelation - 1).cast();
+        let entry = entry_at((*query).rtable, (*query).resultRelation);
         Ok(registry()?.table_of((*entry).relid).is_some())
     }
 }

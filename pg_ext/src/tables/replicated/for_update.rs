@@ -13,7 +13,7 @@ use cluster::metadata::LogVersion;
 use cluster::replication::Change;
 use fdw::ImageWriter;
 use pg::Report;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pgrx::prelude::*;
 
 use super::apply;
@@ -23,7 +23,6 @@ use super::ship::Outgoing;
 use crate::catalog::{database, registry};
 use crate::node::serving;
 use crate::node::session_kind::is_node_session;
-use crate::tables::calls::entry_at;
 
 thread_local! {
     /// PostgreSQL's function for the next row of a LockRows node.

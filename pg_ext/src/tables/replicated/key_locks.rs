@@ -11,12 +11,11 @@ use std::slice::from_raw_parts;
 use cluster::TableId;
 use cluster::replication::WriterLock;
 use pg::compat;
-use pg::lists::{cells, ints};
+use pg::lists::{cells, entry_at, ints};
 use pgrx::prelude::*;
 
 use super::key::{Key, each_unique_index};
 use crate::node::identity::my_identity;
-use crate::tables::calls::entry_at;
 
 /// The number of the plain hash function in a hash operator family.
 const HASH_FUNCTION: i16 = 1;

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 
 use cluster::replication::WriterLock;
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::{Report, compat, relation, syscache};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
@@ -16,7 +16,6 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{database, registry};
 use crate::node::identity;
 use crate::node::session_kind::is_node_session;
-use crate::tables::calls::entry_at;
 use crate::txn::in_doubt;
 
 /// A statement that is about to run and has locked what it will write: its
@@ -100,7 +99,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         }
         let written = (*planned).resultRelations;
         if !written.is_null() && (*written).length == 1 {
-            let rel = (*entry_at((*planned).rtable, pg_sys::list_nth_int(written, 0) as u32)).relid;
+            let rel = (*entry_at((*planned).rtable, pg_sys::list_nth_int(written, 0))).relid;
             if let Some(table) = registry()?.triggered_of(rel) {
                 let lock = root_of(rel)
                     .is_none()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::CStr;
 
 use cluster::row_log::{RowLogId, RowLogPosition};
-use pg::lists::cells;
+use pg::lists::{cells, entry_at};
 use pg::relation::relation_of;
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::{Report, transaction};
@@ -18,7 +18,6 @@ use crate::catalog::own_work::is_own_work;
 use crate::catalog::{ReplicatedTable, database, loaded_registry, registry};
 use crate::node::{identity, log_client};
 use crate::settings::{self, ConsistencyModel};
-use crate::tables::calls::entry_at;
 use crate::tables::replicated::{is_applying, is_referential_check};
 use crate::timeouts::ROW_LOG_READ_TIMEOUT;
 use crate::txn::statement_snapshot::{self, renew_snapshot};

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use fdw::OwnColumn;
 use pg::Report;
 use pg::compat::attributes;
-use pg::lists::{cells, list_of, oids};
+use pg::lists::{cells, entry_at, list_of, oids};
 use pgrx::PgRelation;
 use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetEntry};
 use pgrx::prelude::*;
@@ -25,7 +25,7 @@ use super::conflict::Action;
 use super::key::{Key, function, keys_of};
 use super::lookup::is_for_client;
 use super::proposed::{bases_of, conditions, is_not_null};
-use crate::tables::calls::{entry_at, make_call};
+use crate::tables::calls::make_call;
 
 /// Rewrites the INSERTs of a statement whose arbiters are keys without the distribution columns.
 ///
@@ -44,8 +44,7 @@ pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
             let action = (***it).onConflict.as_ref().map(|clause| clause.action);
             action == Some(pg_sys::OnConflictAction::ONCONFLICT_UPDATE)
         });
-        let target =
-            |it: &*mut Query| (*entry_at((**it).rtable, (**it).resultRelation as u32)).relid;
+        let target = |it: &*mut Query| (*entry_at((**it).rtable, (**it).resultRelation)).relid;
         let changed: Vec<_> = changing.map(target).collect();
         let upserted: Vec<_> = upserting.map(target).collect();
         parts.into_iter().try_for_each(|part| arbitrate_insert(part, &changed, &upserted))
@@ -65,7 +64,7 @@ unsafe fn arbitrate_insert(
         if (*query).onConflict.is_null() {
             return Ok(());
         }
-        let target = entry_at((*query).rtable, (*query).resultRelation as u32);
+        let target = entry_at((*query).rtable, (*query).resultRelation);
         let is_parent = (*target).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
             && !pg_sys::get_rel_relispartition((*target).relid);
         let keys = if is_parent { arbiters(query, keys_of((*target).relid)?) } else { Vec::new() };
@@ -157,7 +156,7 @@ unsafe fn check(
             [] => true,
             [one] if (*one).type_ == NodeTag::T_RangeTblRef => {
                 [pg_sys::RTEKind::RTE_SUBQUERY, pg_sys::RTEKind::RTE_VALUES]
-                    .contains(&(*entry_at((*query).rtable, (*one).rtindex as u32)).rtekind)
+                    .contains(&(*entry_at((*query).rtable, (*one).rtindex)).rtekind)
             }
             _ => false,
         };
