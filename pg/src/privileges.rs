@@ -1,4 +1,4 @@
-//! Which values of rows an error may show to the current user.
+//! The current user's privileges, and which values of rows an error may show to that user.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -19,8 +19,7 @@ pub fn may_see_values(table: pg_sys::Oid, columns: impl IntoIterator<Item = i16>
         };
         pg_sys::check_enable_rls(table, pg_sys::InvalidOid, true)
             != pg_sys::CheckEnableRlsResult::RLS_ENABLED as i32
-            && (pg_sys::pg_class_aclcheck(table, user, SELECT) == ACLCHECK_OK
-                || columns.into_iter().all(may_read))
+            && (has_any(table, pg_sys::ACL_SELECT) || columns.into_iter().all(may_read))
     }
 }
 
@@ -35,5 +34,14 @@ pub fn are_rows_hidden(schema: &[u8], table: &[u8]) -> bool {
         let schema = pg_sys::get_namespace_oid(schema.as_ptr(), true);
         let table = pg_sys::get_relname_relid(table.as_ptr(), schema);
         table != pg_sys::InvalidOid && !may_see_values(table, [0])
+    }
+}
+
+/// Whether the user has any of `privileges` on a relation.
+pub fn has_any(rel: pg_sys::Oid, privileges: u32) -> bool {
+    // SAFETY: the lookup takes any OID, and pgrx guards it against errors.
+    unsafe {
+        pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), privileges as pg_sys::AclMode)
+            == ACLCHECK_OK
     }
 }

@@ -13,7 +13,7 @@ use cluster::TableId;
 use cluster::ddl::{Coverage, Locks, NodeCommand, TableLock};
 use fdw::session;
 use pg::wait::{WaitEvent, pause};
-use pg::{Report, compat, locks, transaction};
+use pg::{Report, compat, locks, privileges, transaction};
 use pgrx::prelude::*;
 
 use super::participants;
@@ -70,11 +70,7 @@ pub fn lock_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
     else {
         return Ok(());
     };
-    // SAFETY: the check takes no pointer, and runs in a transaction.
-    let verdict = unsafe {
-        pg_sys::pg_class_aclcheck(rel, pg_sys::GetUserId(), pg_sys::ACL_TRUNCATE as pg_sys::AclMode)
-    };
-    if verdict != pg_sys::AclResult::ACLCHECK_OK {
+    if !privileges::has_any(rel, pg_sys::ACL_TRUNCATE) {
         return Ok(());
     }
     // The last try has no limit: the deadlock detector follows short tries only for schema changes.
@@ -88,6 +84,15 @@ pub fn lock_for_truncate(rel: pg_sys::Oid) -> Result<(), Report> {
         nodes.retain(|node| registry.placement(group).is_some_and(|it| it.contains(node)));
         Ok(session::execute_on_all(&nodes, &peers::statement(command)?)?)
     })
+}
+
+/// Locks the parents of a sharded table for a client's LOCK TABLE, on the nodes that the statement will reach.
+pub fn lock_for_lock_table(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Report> {
+    let Some(table) = registry()?.table_of(rel).map(|table| table.table_id) else { return Ok(()) };
+    if !privileges::has_any(rel, pg_sys::ACL_UPDATE | pg_sys::ACL_DELETE | pg_sys::ACL_TRUNCATE) {
+        return Ok(());
+    }
+    lock_parents(table, lock, 0, |command| peers::send_command(&peers::others()?, command))
 }
 
 /// Locks a table's parent on all nodes, in attempts whose timeout grows and ends at `last_try_ms`; 0 is no limit.

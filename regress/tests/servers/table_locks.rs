@@ -5,7 +5,7 @@ use std::time::Duration;
 use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
 use crate::operations::lost_disk::have_replicas;
-use crate::waiting::{code_of, pause_worker};
+use crate::waiting::{code_of, pause_worker, until};
 
 const BOUND: Duration = Duration::from_secs(30);
 const REFILL: &str = "TRUNCATE t; INSERT INTO t SELECT generate_series(1, 20), 0";
@@ -75,6 +75,31 @@ fn a_deadlock_of_two_truncates_is_found() -> anyhow::Result<()> {
     let running = sessions.map(|it| std::thread::spawn(move || it.run("TRUNCATE t")));
     let outcomes = running.map(|it| it.join().expect("the statement does not panic"));
     assert!(outcomes.iter().any(|it| code_of(it) == Some("40P01")), "{outcomes:?}");
+    Ok(())
+}
+
+#[test]
+fn lock_table_waits_for_a_writer_of_another_node_without_a_deadlock() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (writer, watcher) = (cluster.session(2)?, cluster.superuser(2)?);
+    writer.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let (remote, local) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?);
+    for mode in ["SHARE", "EXCLUSIVE", "ACCESS EXCLUSIVE"] {
+        writer.run("DELETE FROM t")?;
+        writer.run(&format!("BEGIN; INSERT INTO t VALUES ({local})"))?;
+        let locker = cluster.session(1)?;
+        let locker = std::thread::spawn(move || {
+            locker.run(&format!("BEGIN; LOCK t IN {mode} MODE"))?;
+            locker.integer("SELECT count(*) FROM t")
+        });
+        // The first attempts are short, and the last one has no timeout.
+        until(
+            &watcher,
+            "count(*) = 1 FROM pg_locks WHERE relation = 't'::regclass AND waitstart < now() - interval '0.5 s'",
+        )?;
+        writer.run(&format!("INSERT INTO t VALUES ({remote}); COMMIT"))?;
+        assert_eq!(locker.join().expect("the statement does not panic")?, 2, "{mode}");
+    }
     Ok(())
 }
 

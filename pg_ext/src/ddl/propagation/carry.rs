@@ -11,6 +11,7 @@ use cluster::identifier::quote_identifier;
 use cluster::sharding::ForeignKeyDefinition;
 use pg::guc::set_setting;
 use pg::relation::{printed_name, qualified_name, relation_of};
+use pg::session::is_background_worker;
 use pg::{Report, transaction};
 use pgrx::prelude::*;
 
@@ -53,7 +54,7 @@ use crate::ha::replicas;
 use crate::node::session_kind::is_node_session;
 use crate::partitions::lookup::catalog_list;
 use crate::schema_change::send::{bring_needs_of, bring_objects, send_dependencies};
-use crate::schema_change::table_locks::{lock_of, lock_on_all_nodes};
+use crate::schema_change::table_locks::{lock_for_lock_table, lock_of, lock_on_all_nodes};
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
 use crate::tables::{replicated, row_log};
@@ -275,8 +276,13 @@ unsafe fn carry(
     if let Some(rel) = table {
         // SAFETY: `node` is the utility statement of `pstmt`.
         let lock = unsafe { lock_of(node, coverage) };
-        if let Some(lock) = lock.filter(|_| coverage.is_schema_change()) {
-            lock_on_all_nodes(rel, lock)?;
+        match (lock, here.lock) {
+            (Some(lock), None) => lock_on_all_nodes(rel, lock)?,
+            // A job orders its locks itself.
+            (Some(lock), Some(statement)) if !statement.nowait && !is_background_worker() => {
+                lock_for_lock_table(rel, lock)?
+            }
+            _ => {}
         }
         if tag == "ALTER TABLE" {
             // SAFETY: `node` is the utility statement of `pstmt`.

@@ -147,12 +147,8 @@ fn lock(rel: pg_sys::Oid) {
 }
 
 /// Fails like PostgreSQL's own functions unless the user has one of `privileges` on a sequence.
-#[allow(unsafe_code)]
 pub fn check_privileges(rel: pg_sys::Oid, privileges: u32) -> Result<(), Report> {
-    // SAFETY: the lookup takes any OID.
-    let result =
-        unsafe { pg_sys::pg_class_aclcheck(rel, user_id(), privileges as pg_sys::AclMode) };
-    if result == pg_sys::AclResult::ACLCHECK_OK {
+    if pg::privileges::has_any(rel, privileges) {
         return Ok(());
     }
     let name = relation_name(rel);
