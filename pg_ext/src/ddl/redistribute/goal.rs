@@ -113,8 +113,8 @@ pub fn options<'a>(
                     .map_or(definition.placement.len(), |it| it.partitions().count());
                 options.push(format!("num_parts = {}", wanted.num_parts.unwrap_or(count as i32)));
                 let level = replica_levels::levels()?.get(&definition.group_id).copied();
-                let level = wanted.replicas.or(level.map(i32::from));
-                options.extend(level.map(|level| format!("replicas = {level}")));
+                let level = wanted.replicas.or(level.map(i32::from)).unwrap_or(0);
+                options.push(format!("replicas = {level}"));
                 first = Some(format!("{schema}.{}", quote_identifier(&definition.name)));
             }
         }

@@ -61,7 +61,11 @@ pub fn set_group_level(group: TableId, count: u16) -> Result<(), Report> {
     )?;
     let of_keys = of_keys.into_iter().flatten().map(|id| TableId(id as u64));
     of_keys.chain([group]).try_for_each(|group| {
-        if count == 0 && may_have_replicas(group)? {
+        if count == 0 {
+            // A group that is not registered stays so: its schema can then change while a node is down.
+            if !may_have_replicas(group)? {
+                return Ok(());
+            }
             drop_everywhere(DroppedReplicas { group, partition: None, node: None })?;
         }
         want_everywhere(group, count)

@@ -230,12 +230,10 @@ fn create_entry_table(mut key: Key) -> Result<(), Report> {
     };
     let kind = if key.are_nulls_distinct { "PRIMARY KEY" } else { "UNIQUE NULLS NOT DISTINCT" };
     let (columns, own) = (columns.join(", "), own.join(", "));
-    let replicas =
-        replica_levels::levels()?.get(&table.group_id).map(|it| format!(", replicas = {it}"));
+    let replicas = replica_levels::levels()?.get(&table.group_id).copied().unwrap_or(0);
     run(&format!(
-        "CREATE TABLE {} ({columns}, {kind} ({own})) WITH (distributed_by = '{placing}', num_parts = {parts}{})",
-        key.kept_in,
-        replicas.unwrap_or_default()
+        "CREATE TABLE {} ({columns}, {kind} ({own})) WITH (distributed_by = '{placing}', num_parts = {parts}, replicas = {replicas})",
+        key.kept_in
     ))?;
     create_row_trigger(key.index, &name)?;
     run(&format!(

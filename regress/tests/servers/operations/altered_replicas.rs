@@ -245,3 +245,21 @@ fn a_replica_that_lacks_a_table_is_rebuilt() -> anyhow::Result<()> {
     assert_eq!(rows, source.integer(&count("shardman_data"))?);
     Ok(())
 }
+
+#[test]
+fn the_default_number_of_replicas_does_not_reach_existing_tables() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int, v int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    session.run("SET shardman.replicas = 1")?;
+    let mut seen = Vec::new();
+    for change in ["ADD UNIQUE (v)", "SET (num_parts = 3)"] {
+        session.run(&format!("BEGIN; ALTER TABLE t {change}"))?;
+        seen.push(
+            session.integer("SELECT count(*) FROM shardman.replica_level WHERE replicas > 0")?,
+        );
+        session.run("ROLLBACK")?;
+    }
+    assert_eq!(seen, [0, 0]);
+    Ok(())
+}

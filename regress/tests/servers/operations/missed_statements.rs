@@ -174,3 +174,15 @@ fn a_canceled_index_build_ends_without_a_node_that_goes_down() -> anyhow::Result
     assert!(client.join().expect("no panic").is_err());
     Ok(())
 }
+
+#[test]
+fn a_table_that_asks_for_no_replicas_can_be_altered_without_a_node() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    admin
+        .run("CREATE TABLE u (id int) WITH (distributed_by = 'id', num_parts = 3, replicas = 0)")?;
+    cluster.on_node("kill", 3)?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    admin.run("ALTER TABLE u ADD v int")?;
+    cluster.on_node("start", 3)?;
+    until(&cluster.superuser(3)?, "count(v) = 0 FROM u")
+}
