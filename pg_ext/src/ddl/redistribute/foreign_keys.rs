@@ -32,7 +32,7 @@ impl ForeignKey {
         let validated = transaction::in_transaction(|| {
             let owner = queries::look_up_pinned::<String>(
                 "SELECT pg_get_userbyid(c.relowner)::text FROM pg_class AS c JOIN pg_constraint AS k ON k.conrelid = c.oid
-                 WHERE c.oid = to_regclass($1) AND quote_ident(k.conname) = $2 AND NOT k.convalidated",
+                 WHERE c.oid = to_regclass($1) AND k.conname = (parse_ident($2))[1] AND NOT k.convalidated",
                 &[self.table.as_str().into(), self.name.as_str().into()],
             )?;
             let ForeignKey { table, name } = self;
