@@ -104,3 +104,8 @@ pub fn not_null<T>(argument: Option<T>, what: &str) -> Result<T, Report> {
         .hint("Pass a value for that argument.")
     })
 }
+
+/// The elements of an array argument, none of which may be null.
+pub fn elements<T>(array: Vec<Option<T>>) -> Result<Vec<T>, Report> {
+    array.into_iter().map(|element| not_null(element, "an element of the array")).collect()
+}

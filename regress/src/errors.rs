@@ -37,7 +37,7 @@ const STATES: &[(&str, &[&str], &str)] = &[
     ),
     ("21000", &["CARDINALITY_VIOLATION"], ""),
     ("22003", &["NUMERIC_VALUE_OUT_OF_RANGE"], ""),
-    ("22004", &["NULL_VALUE_NOT_ALLOWED"], ""),
+    ("22004", &["NULL_VALUE_NOT_ALLOWED"], "An argument is NULL where a value is required."),
     ("22023", &["INVALID_PARAMETER_VALUE"], "An option or an argument has an impossible value."),
     (
         "2200H",

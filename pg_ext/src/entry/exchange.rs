@@ -3,6 +3,7 @@
 use cluster::sharding::Exchange;
 use cluster::{NodeId, TableId};
 use fdw::node_statement::{self, KeptPart};
+use pg::functions::elements;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
@@ -81,7 +82,7 @@ fn kept_rows(
     exchange: &str,
     relation: i32,
     node: i32,
-    tablespaces: Vec<i64>,
+    tablespaces: Vec<Option<i64>>,
 ) -> SetOfIterator<'static, Vec<u8>> {
     if !is_node_session() {
         Report::new(
@@ -91,7 +92,8 @@ fn kept_rows(
         .detail("Nodes call this function to run parts of a statement.")
         .raise()
     }
-    let tablespaces: Vec<u32> = tablespaces.into_iter().map(|oid| oid as u32).collect();
+    let tablespaces: Vec<u32> =
+        elements(tablespaces).or_raise().into_iter().map(|oid| oid as u32).collect();
     let (id, node) = (id_of(exchange), NodeId(node as u32));
     // SAFETY: the transaction's memory context outlives this statement.
     let part =

@@ -4,8 +4,9 @@
 //! partitioned table the triggers for UPDATE come first, and see and change the new row.
 #![allow(unsafe_code)]
 
+use pg::functions::elements;
 use pg::lists::{cells, entry_at};
-use pg::{Report, compat};
+use pg::{OrRaise, Report, compat};
 use pgrx::prelude::*;
 use pgrx::{AnyElement, FromDatum};
 
@@ -18,7 +19,7 @@ use crate::node::session_kind::is_node_session;
 fn before_update(
     existing: AnyElement,
     proposed: AnyElement,
-    assigned: Vec<String>,
+    assigned: Vec<Option<String>>,
 ) -> Option<AnyElement> {
     // SAFETY: a guarded syscache lookup; it gives an invalid OID for a type that is no row.
     let relid = unsafe { pg_sys::typeidTypeRelid(existing.oid()) };
@@ -36,7 +37,7 @@ fn before_update(
         let relation = pg_sys::table_open(relid, pg_sys::RowExclusiveLock as i32);
         let estate = pg_sys::CreateExecutorState();
         let mut updated = std::ptr::null_mut();
-        for column in &assigned {
+        for column in elements(assigned).or_raise() {
             let name = std::ffi::CString::new(column.as_str()).unwrap_or_default();
             let number = i32::from(pg_sys::get_attnum(relid, name.as_ptr()));
             let member = number - pg_sys::FirstLowInvalidHeapAttributeNumber;

@@ -1,6 +1,7 @@
 //! The wrapper's SQL-callable functions.
 
 use fdw::session;
+use pg::functions::elements;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
@@ -24,8 +25,8 @@ pub unsafe extern "C-unwind" fn fdw_handler_wrapper(
 }
 
 #[pg_extern(sql = false)]
-fn fdw_validator(options: Vec<String>, catalog: pg_sys::Oid) {
-    fdw::validate_options(&options, catalog).or_raise()
+fn fdw_validator(options: Vec<Option<String>>, catalog: pg_sys::Oid) {
+    fdw::validate_options(&elements(options).or_raise(), catalog).or_raise()
 }
 
 /// The wrapper's options, a row for each and each object that it belongs to.

@@ -177,3 +177,14 @@ fn a_null_for_a_required_argument_is_no_internal_error() -> anyhow::Result<()> {
     ];
     crate::twins::are_refused(&session, &calls.map(|call| (call, "22004")))
 }
+
+#[test]
+fn a_null_in_an_array_argument_is_no_internal_error() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let calls = [
+        "SELECT shardman.restore_cluster('{NULL}')",
+        "SELECT shardman.restore_cluster(lost => '{NULL}')",
+        "SELECT shardman.row_images(1, '{NULL}')",
+    ];
+    crate::twins::are_refused(&cluster.superuser(1)?, &calls.map(|call| (call, "22004")))
+}

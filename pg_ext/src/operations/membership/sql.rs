@@ -1,6 +1,7 @@
 //! The SQL-callable functions of membership.
 
 use cluster::{Credential, NodeId};
+use pg::functions::elements;
 use pg::json::to_json;
 use pg::session::not_in_a_block;
 use pg::{OrRaise, Report};
@@ -63,11 +64,12 @@ fn accept_node(node: i32) {
 }
 
 #[pg_extern(sql = false)]
-fn restore_cluster(connstrs: Option<Vec<String>>, lost: Option<Vec<i32>>) {
+fn restore_cluster(connstrs: Option<Vec<Option<String>>>, lost: Option<Vec<Option<i32>>>) {
     hide_statement();
     not_in_a_block("shardman.restore_cluster()").or_raise();
-    let lost: Vec<_> = lost.unwrap_or_default().into_iter().map(node_id).collect();
-    restore::restore_cluster(connstrs, &lost).or_raise()
+    let lost: Vec<_> =
+        elements(lost.unwrap_or_default()).or_raise().into_iter().map(node_id).collect();
+    restore::restore_cluster(connstrs.map(|it| elements(it).or_raise()), &lost).or_raise()
 }
 
 #[pg_extern(sql = false)]

@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hasher};
 use cluster::replication::Change;
 use cluster::{NodeId, TableId};
 use fdw::ImageWriter;
+use pg::functions::elements;
 use pg::relation::{check_owner, printed_name};
 use pg::transaction::isolation;
 use pg::{OrRaise, Report, compat, locks};
@@ -44,8 +45,8 @@ fn row_hashes(
 }
 
 #[pg_extern(sql = false)]
-fn row_images(table_id: i64, images: Vec<String>) -> SetOfIterator<'static, Vec<u8>> {
-    let wanted: HashSet<String> = images.into_iter().collect();
+fn row_images(table_id: i64, images: Vec<Option<String>>) -> SetOfIterator<'static, Vec<u8>> {
+    let wanted: HashSet<String> = elements(images).or_raise().into_iter().collect();
     let mut batches = Some(images_here(TableId(table_id as u64), &wanted).or_raise());
     SetOfIterator::new(std::iter::from_fn(move || {
         let batch = batches.as_mut()?.read();
