@@ -16,6 +16,7 @@ use super::pending::{Batch, Change, forget, has_action_to_come, references, take
 use super::violation::{
     not_present, referenced_before_action, reused_under_two_keys, still_referenced,
 };
+use crate::catalog::registry;
 
 /// Values of rows that reference others, or were referenced.
 pub type KeysToCheck = (Rc<ForeignKey>, Vec<Values>);
@@ -62,7 +63,9 @@ pub fn enforce_pending() -> Result<(), Report> {
             act_on(pending, &mut checked, &mut referencing)?;
         }
     }
-    checked.iter().try_for_each(|(key, values)| check_gone(key, values))?;
+    checked
+        .iter()
+        .try_for_each(|((key, values), is_restricted)| check_gone(key, values, *is_restricted))?;
     check_references(&referencing)
 }
 
@@ -75,10 +78,10 @@ pub fn check_early(key: &Rc<ForeignKey>) -> Result<(), Report> {
     Ok(())
 }
 
-/// Runs the actions, and adds what is to be checked.
+/// Runs the actions, and adds what is to be checked. Former keys come with the result of [`is_restricted`].
 fn act_on(
     pending: Vec<Batch>,
-    checked: &mut Vec<KeysToCheck>,
+    checked: &mut Vec<(KeysToCheck, bool)>,
     referencing: &mut Vec<KeysToCheck>,
 ) -> Result<(), Report> {
     for batch in pending {
@@ -103,11 +106,11 @@ fn act_on(
                 act(&key, event, action, changes)?;
             } else {
                 let old = changes.into_iter().map(|(old, _)| old).collect();
-                checked.push((key.clone(), old));
+                checked.push(((key.clone(), old), is_restricted(&key, event)?));
             }
         }
         if !passed.is_empty() {
-            checked.push((key.clone(), passed));
+            checked.push(((key.clone(), passed), false));
         }
         if !references.is_empty() {
             referencing.push((key, references));
@@ -135,13 +138,27 @@ pub fn check_references(referencing: &[KeysToCheck]) -> Result<(), Report> {
     Ok(())
 }
 
+/// Whether RESTRICT certainly applies to an event, so that no other row may take over the old key. A row that moves to
+/// another partition looks deleted, and keeps its key unless that has all distribution columns.
+fn is_restricted(key: &ForeignKey, event: Event) -> Result<bool, Report> {
+    if event == Event::Update || key.on_update != Action::Restrict {
+        return Ok(key.on_update == Action::Restrict);
+    }
+    let is_in_key = |name: &String| key.columns(End::Referenced).any(|it| it.name == *name);
+    let registry = registry()?;
+    let table = registry.table_of(key.rel(End::Referenced));
+    Ok(key.on_delete == Action::Restrict
+        && table.is_some_and(|it| it.distribution_columns.iter().all(is_in_key)))
+}
+
 /// Checks that no row is left referencing these former keys of referenced rows.
-fn check_gone(key: &ForeignKey, values: &[Values]) -> Result<(), Report> {
+fn check_gone(key: &ForeignKey, values: &[Values], is_restricted: bool) -> Result<(), Report> {
     let values: Vec<&Values> = values.iter().collect();
     let referenced = find_keys(key, End::Referencing, End::Referenced, &values)?;
     let referenced: Vec<&Values> = pick(&values, &referenced);
-    if referenced.is_empty() {
-        return Ok(());
+    let Some(first) = referenced.first() else { return Ok(()) };
+    if is_restricted {
+        return Err(still_referenced(key, first));
     }
     // Another row may have taken the key, or the same in another partition.
     let there = find_keys(key, End::Referenced, End::Referenced, &referenced)?;

@@ -361,3 +361,26 @@ fn a_trigger_cannot_hand_rows_to_an_action_between_nodes() -> anyhow::Result<()>
     assert_eq!(nodes[1].value("SELECT array_agg(place ORDER BY id) FROM c")?, "{1,3}");
     Ok(())
 }
+
+#[test]
+fn restrict_lets_no_other_row_take_over_a_referenced_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    let options = "distributed_by = 'id', num_parts = 4";
+    twins.create("CREATE TABLE p (id int PRIMARY KEY, code int UNIQUE)", options)?;
+    let references = "ON UPDATE RESTRICT ON DELETE RESTRICT";
+    twins.create(&format!("CREATE TABLE c (id int, p int REFERENCES p {references}, code int REFERENCES p (code) {references})"), options)?;
+    twins.compare(
+        &[
+            "INSERT INTO p VALUES (1, 1), (2, 2)",
+            "INSERT INTO c VALUES (7, 1, 2)",
+            "WITH u AS (UPDATE p SET code = 9 WHERE id = 2 RETURNING id) INSERT INTO p SELECT 5, 2 FROM u",
+            "WITH u AS (UPDATE p SET id = 31 WHERE id = 1 RETURNING id) INSERT INTO p SELECT 1, 8 FROM u",
+            "WITH d AS (DELETE FROM p WHERE id = 1 RETURNING id) INSERT INTO p SELECT 1, 8 FROM d",
+            // The row moves, and keeps its referenced code.
+            "UPDATE p SET id = 3 WHERE code = 2",
+            "UPDATE p SET id = 4 WHERE code = 2",
+        ],
+        "TABLE p ORDER BY id",
+    )
+}
