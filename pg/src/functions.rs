@@ -7,6 +7,7 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::Report;
 use crate::lists::{cells, list_of};
+use crate::walk::{Step, walk_tree};
 
 /// A function of the schema `shardman`; `None` if the extension in this database is missing or too old.
 pub fn own_function(name: &CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oid> {
@@ -28,23 +29,12 @@ pub fn own_function(name: &CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oi
 /// `tree` is null or valid.
 pub unsafe fn calls_any(tree: *mut pg_sys::Node, mut is_one: fn(pg_sys::Oid) -> bool) -> bool {
     // SAFETY: the context points to `is_one`, which outlives the walk.
-    unsafe { visit(tree, (&raw mut is_one).cast()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut pg_sys::Node, is_one: *mut c_void) -> bool {
-    // SAFETY: the walkers pass null or valid nodes; the cast follows the tag.
     unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            None => false,
-            Some(pg_sys::NodeTag::T_Query) => {
-                pg_sys::query_tree_walker(node.cast(), Some(visit), is_one, 0)
-            }
-            Some(_) => {
-                pg_sys::check_functions_in_node(node, Some(check), is_one)
-                    || pg_sys::expression_tree_walker(node, Some(visit), is_one)
-            }
-        }
+        walk_tree(tree, |node, _| {
+            let is_found =
+                pg_sys::check_functions_in_node(node, Some(check), (&raw mut is_one).cast());
+            if is_found { Step::Found } else { Step::Enter }
+        })
     }
 }
 
@@ -61,37 +51,35 @@ unsafe extern "C-unwind" fn check(function: pg_sys::Oid, is_one: *mut c_void) ->
 /// # Safety
 /// `tree` is null or analysed, and the caller may change it.
 pub unsafe fn spell_out_defaults(tree: *mut pg_sys::Node) -> *mut pg_sys::Node {
-    // SAFETY: the tree is valid, and the walker needs no context.
-    unsafe { add_defaults(tree, std::ptr::null_mut()) };
-    tree
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn add_defaults(node: *mut pg_sys::Node, context: *mut c_void) -> bool {
-    // SAFETY: the walkers pass null or valid nodes; casts follow the tags; `get_func_nargs` has found the function.
+    // SAFETY: the tree is valid; casts follow the tags; `get_func_nargs` has found the function.
     unsafe {
-        if pgrx::is_a(node, pg_sys::NodeTag::T_Query) {
-            return pg_sys::query_tree_walker(node.cast(), Some(add_defaults), context, 0);
-        }
-        if pgrx::is_a(node, pg_sys::NodeTag::T_FuncExpr)
-            && let call = &mut *node.cast::<pg_sys::FuncExpr>()
-            && call.funcid.to_u32() >= pg_sys::FirstNormalObjectId
-            && cells::<pg_sys::Node>(call.args).count()
-                < pg_sys::get_func_nargs(call.funcid) as usize
-        {
-            let function = pg_sys::SearchSysCache1(
-                pg_sys::SysCacheIdentifier::PROCOID as i32,
-                call.funcid.into(),
-            );
-            let declared = &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(function);
-            // The default of a variadic argument is the whole array.
-            call.funcvariadic |= declared.provariadic != pg_sys::InvalidOid;
-            call.args =
-                pg_sys::expand_function_arguments(call.args, false, call.funcresulttype, function);
-            pg_sys::ReleaseSysCache(function);
-        }
-        pg_sys::expression_tree_walker(node, Some(add_defaults), context)
-    }
+        walk_tree(tree, |node, tag| {
+            if tag == pg_sys::NodeTag::T_FuncExpr
+                && let call = &mut *node.cast::<pg_sys::FuncExpr>()
+                && call.funcid.to_u32() >= pg_sys::FirstNormalObjectId
+                && cells::<pg_sys::Node>(call.args).count()
+                    < pg_sys::get_func_nargs(call.funcid) as usize
+            {
+                let function = pg_sys::SearchSysCache1(
+                    pg_sys::SysCacheIdentifier::PROCOID as i32,
+                    call.funcid.into(),
+                );
+                let declared =
+                    &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(function);
+                // The default of a variadic argument is the whole array.
+                call.funcvariadic |= declared.provariadic != pg_sys::InvalidOid;
+                call.args = pg_sys::expand_function_arguments(
+                    call.args,
+                    false,
+                    call.funcresulttype,
+                    function,
+                );
+                pg_sys::ReleaseSysCache(function);
+            }
+            Step::Enter
+        })
+    };
+    tree
 }
 
 /// The value of an argument that must not be null, for a function that cannot be STRICT because of its other ones.

@@ -4,12 +4,12 @@
 //! node's parser puts it in again. Anywhere else it writes `::varchar(n)`, which cuts the value instead.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pgrx::pg_sys::{self, FuncExpr, Node, NodeTag};
 
 use crate::lists::cells;
+use crate::walk::{Step, walk_expression};
 
 /// Whether an expression contains a length check, outside of its sub-selects.
 ///
@@ -39,9 +39,14 @@ pub unsafe fn spell_out_length_checks(expression: *mut Node) {
 
 /// SAFETY: `expression` is null or valid.
 unsafe fn all_in(expression: *mut Node) -> Vec<*mut FuncExpr> {
-    let mut found = Vec::new();
-    // SAFETY: the walker gets the vector back as its context.
-    unsafe { collect(expression, (&raw mut found).cast()) };
+    let mut found: Vec<*mut FuncExpr> = Vec::new();
+    // SAFETY: `expression` is null or valid, and a length check is a function call.
+    unsafe {
+        walk_expression(expression, |node, _| {
+            found.extend(is_length_check(node).then(|| node.cast()));
+            Step::Enter
+        })
+    };
     found
 }
 
@@ -59,16 +64,5 @@ pub unsafe fn is_length_check(node: *mut Node) -> bool {
                 pgrx::is_a(is_explicit, NodeTag::T_Const)
                     && (*is_explicit.cast::<pg_sys::Const>()).constvalue.value() == 0
             })
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: the walker passes null or a valid node; `context` is the vector of `all_in`.
-    unsafe {
-        if is_length_check(node) {
-            (*context.cast::<Vec<*mut FuncExpr>>()).push(node.cast());
-        }
-        pg_sys::expression_tree_walker(node, Some(collect), context)
     }
 }

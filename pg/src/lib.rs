@@ -35,6 +35,7 @@ pub mod transition;
 pub mod tuples;
 pub mod txn_local;
 pub mod wait;
+pub mod walk;
 pub mod worker;
 
 // The macro behind `#[pg_guard] extern` blocks expands to `crate::ffi::…`.

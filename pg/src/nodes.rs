@@ -6,6 +6,7 @@ use std::ffi::c_void;
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::lists::cells;
+use crate::walk::{Step, any, walk_expression};
 
 /// Makes the external parameter `$number` with a type, modifier and collation.
 pub fn parameter(
@@ -148,37 +149,28 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
 /// # Safety
 /// `node` is a valid part of an expression.
 pub unsafe fn has_placeholder(node: *mut Node) -> bool {
-    // SAFETY: the node is valid, and the walker needs no context.
-    unsafe { find_placeholder(node, std::ptr::null_mut()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn find_placeholder(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: PostgreSQL passes null or a valid node; casts follow the tags.
+    // SAFETY: the node is valid, and casts follow the tags.
     unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            None | Some(NodeTag::T_CaseExpr) => false,
-            Some(NodeTag::T_ArrayCoerceExpr) => {
-                has_placeholder((*node.cast::<pg_sys::ArrayCoerceExpr>()).arg.cast())
+        walk_expression(node, |node, tag| match tag {
+            NodeTag::T_CaseTestExpr => Step::Found,
+            NodeTag::T_ArrayCoerceExpr
+                if has_placeholder((*node.cast::<pg_sys::ArrayCoerceExpr>()).arg.cast()) =>
+            {
+                Step::Found
             }
-            Some(NodeTag::T_CaseTestExpr) => true,
-            _ => pg_sys::expression_tree_walker(node, Some(find_placeholder), context),
-        }
+            NodeTag::T_CaseExpr | NodeTag::T_ArrayCoerceExpr => Step::Skip,
+            _ => Step::Enter,
+        })
     }
 }
 
-/// Whether an expression has a parameter in it: a walker.
+/// Whether an expression has a parameter in it.
 ///
 /// # Safety
 /// An expression, or null.
-#[pgrx::pg_guard]
-pub unsafe extern "C-unwind" fn has_parameter(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: `node` is a valid expression if it is not null.
-    !node.is_null()
-        && unsafe {
-            (*node).type_ == NodeTag::T_Param
-                || pg_sys::expression_tree_walker(node, Some(has_parameter), context)
-        }
+pub unsafe fn has_parameter(node: *mut Node) -> bool {
+    // SAFETY: `node` is null or valid.
+    unsafe { walk_expression(node, any(NodeTag::T_Param)) }
 }
 
 /// Allocates a zeroed node.

@@ -4,9 +4,8 @@
 //! have not been rewritten: it pairs a sub-select's outputs with the columns in the order of the list.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::lists::{cells, list_of};
+use pg::walk::{Step, walk_tree};
 use pgrx::pg_sys::{self, List, Node, NodeTag, TargetEntry};
 
 /// Puts the columns that a sub-select assigns next to each other, in the order of its outputs, in
@@ -14,26 +13,22 @@ use pgrx::pg_sys::{self, List, Node, NodeTag, TargetEntry};
 ///
 /// # Safety
 /// `node` is NULL or a part of the caller's own copy of a query.
-#[pgrx::pg_guard]
-pub unsafe extern "C-unwind" fn order_assignments(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: `node` is NULL or a part of the caller's own copy of a query; casts follow the tags.
+pub unsafe fn order_assignments(node: *mut Node) {
+    // SAFETY: `node` is null or valid, and casts follow the tags.
     unsafe {
-        match (*node).type_ {
-            NodeTag::T_Query => {
-                let query = node.cast::<pg_sys::Query>();
-                order(&mut (*query).targetList);
-                return pg_sys::query_tree_walker(query, Some(order_assignments), context, 0);
+        walk_tree(node, |node, tag| {
+            match tag {
+                NodeTag::T_Query => order(&mut (*node.cast::<pg_sys::Query>()).targetList),
+                NodeTag::T_OnConflictExpr => {
+                    order(&mut (*node.cast::<pg_sys::OnConflictExpr>()).onConflictSet)
+                }
+                NodeTag::T_MergeAction => {
+                    order(&mut (*node.cast::<pg_sys::MergeAction>()).targetList)
+                }
+                _ => {}
             }
-            NodeTag::T_OnConflictExpr => {
-                order(&mut (*node.cast::<pg_sys::OnConflictExpr>()).onConflictSet);
-            }
-            NodeTag::T_MergeAction => order(&mut (*node.cast::<pg_sys::MergeAction>()).targetList),
-            _ => {}
-        }
-        pg_sys::expression_tree_walker(node, Some(order_assignments), context)
+            Step::Enter
+        });
     }
 }
 

@@ -25,7 +25,7 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
         // The body of a function would be printed as `RETURN x`, which is no statement.
         (*query).isReturn = false;
         adapt_outputs(query.cast(), null_mut());
-        order_assignments(query.cast(), null_mut());
+        order_assignments(query.cast());
         if sorts_by_hidden_column(query) {
             qualify(query);
         }

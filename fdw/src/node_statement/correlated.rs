@@ -10,6 +10,7 @@ use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
 use pg::nodes::make_node;
 use pg::strings::string_node;
+use pg::walk::{Step, any, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
 
 use super::grouping::{clause_for, has_equality};
@@ -96,7 +97,7 @@ unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Nod
         if !groups.is_usable
             || groups.columns.len() == keys
             || pg_sys::contain_nonstrict_functions(condition)
-            || compares_with_array(condition, std::ptr::null_mut())
+            || compares_with_array(condition)
         {
             return None;
         }
@@ -111,13 +112,9 @@ unsafe fn joined(query: *mut Query, condition: *mut Node) -> Option<Vec<*mut Nod
 
 /// Whether there is an ANY or ALL over an array. It is not strict if the array is empty, which PostgreSQL 15.18
 /// overlooks.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn compares_with_array(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: the walker passes null or valid nodes, and both calls take either.
-    unsafe {
-        pgrx::is_a(node, NodeTag::T_ScalarArrayOpExpr)
-            || pg_sys::expression_tree_walker(node, Some(compares_with_array), context)
-    }
+unsafe fn compares_with_array(node: *mut Node) -> bool {
+    // SAFETY: `node` is null or valid.
+    unsafe { walk_expression(node, any(NodeTag::T_ScalarArrayOpExpr)) }
 }
 
 /// The sub-selects of an expression or list.
@@ -126,8 +123,16 @@ unsafe extern "C-unwind" fn compares_with_array(node: *mut Node, context: *mut c
 /// `expression` is null or valid.
 pub unsafe fn selects_in(expression: *mut Node) -> Vec<*mut SubLink> {
     let mut found: Vec<*mut SubLink> = Vec::new();
-    // SAFETY: `expression` is null or valid; the list comes back as the context.
-    unsafe { collect(expression, (&raw mut found).cast()) };
+    // SAFETY: `expression` is null or valid; casts follow the tags.
+    unsafe {
+        walk_expression(expression, |node, tag| match tag {
+            NodeTag::T_SubLink => {
+                found.push(node.cast());
+                Step::Skip
+            }
+            _ => Step::Enter,
+        })
+    };
     found
 }
 
@@ -140,21 +145,6 @@ unsafe fn only_select(condition: *mut Node) -> Option<*mut SubLink> {
             Some(*link)
         }
         _ => None,
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: the cast follows the tag; `context` is the list of `selects_in`.
-    unsafe {
-        if (*node).type_ == NodeTag::T_SubLink {
-            (*context.cast::<Vec<*mut SubLink>>()).push(node.cast());
-            return false;
-        }
-        pg_sys::expression_tree_walker(node, Some(collect), context)
     }
 }
 

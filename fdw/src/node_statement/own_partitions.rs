@@ -77,7 +77,7 @@ pub unsafe fn parts_of_list(query: *mut Query) -> Result<f64, Error> {
             return Ok(1.0);
         };
         let Ok(apart) = Apart::of(&levels, &tables) else { return Ok(1.0) };
-        let is_parameter = |value: &KeyValue| has_parameter(value.value, std::ptr::null_mut());
+        let is_parameter = |value: &KeyValue| has_parameter(value.value);
         let (values, is_list) = apart.key_values();
         if !is_list || !values.iter().any(is_parameter) {
             return Ok(1.0);

@@ -7,6 +7,7 @@ use std::ptr::null_mut;
 use pg::compat;
 use pg::lists::cells;
 use pg::nodes::{make_node, parameter, type_of};
+use pg::walk::{Step, walk_tree};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
 use super::gathered::Gathered;
@@ -18,29 +19,19 @@ use super::query_checks::can_be_pulled_up;
 /// # Safety
 /// `query` is the caller's own copy.
 pub unsafe fn clear_exists_outputs(query: *mut Query) {
-    // SAFETY: `query` is the caller's own copy; the walker needs no context.
-    unsafe { visit_exists(query.cast(), null_mut()) };
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit_exists(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags.
+    // SAFETY: `query` is the caller's own copy; casts follow the tags.
     unsafe {
-        if (*node).type_ == NodeTag::T_Query {
-            return pg_sys::query_tree_walker(node.cast(), Some(visit_exists), context, 0);
-        }
-        if (*node).type_ == NodeTag::T_SubLink {
-            let link: *mut SubLink = node.cast();
-            let inner: *mut Query = (*link).subselect.cast();
-            if (*link).subLinkType == SubLinkType::EXISTS_SUBLINK && can_be_pulled_up(inner) {
-                (*inner).targetList = null_mut();
+        walk_tree(query.cast(), |node, tag| {
+            if tag == NodeTag::T_SubLink {
+                let link: *mut pg_sys::SubLink = node.cast();
+                let inner: *mut Query = (*link).subselect.cast();
+                if (*link).subLinkType == SubLinkType::EXISTS_SUBLINK && can_be_pulled_up(inner) {
+                    (*inner).targetList = null_mut();
+                }
             }
-        }
-        pg_sys::expression_tree_walker(node, Some(visit_exists), context)
-    }
+            Step::Enter
+        })
+    };
 }
 
 /// Sub-selects that become parameters.

@@ -8,6 +8,7 @@ use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, entry_at, list_of};
 use pg::nodes;
 use pg::nodes::make_node;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind};
 
 use super::distinct::is_same_if_equal;
@@ -222,24 +223,22 @@ unsafe fn can_be_asked_of(condition: *mut Node, index: u32) -> bool {
             && columns.iter().all(|column| column.entry == index)
             && !pg_sys::contain_volatile_functions(condition)
             && !uses_outer_queries(condition)
-            && !selects_by_row(condition, null_mut())
+            && !selects_by_row(condition)
     }
 }
 
 /// Whether a condition has sub-selects that refer to what is around them.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn selects_by_row(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags.
+unsafe fn selects_by_row(node: *mut Node) -> bool {
+    // SAFETY: `node` is null or valid, and casts follow the tags.
     unsafe {
-        if (*node).type_ == NodeTag::T_SubLink
-            && refers_to_outer_query((*node.cast::<pg_sys::SubLink>()).subselect.cast())
-        {
-            return true;
-        }
-        pg_sys::expression_tree_walker(node, Some(selects_by_row), context)
+        walk_expression(node, |node, tag| match tag {
+            NodeTag::T_SubLink
+                if refers_to_outer_query((*node.cast::<pg_sys::SubLink>()).subselect.cast()) =>
+            {
+                Step::Found
+            }
+            _ => Step::Enter,
+        })
     }
 }
 

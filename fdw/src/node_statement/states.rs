@@ -4,11 +4,9 @@
 //! are marked in their `location` field.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-use std::ptr::null_mut;
-
 use pg::lists::cells;
 use pg::plans::for_each_plan_node;
+use pg::walk::{Step, walk_expression, walk_tree};
 use pgrx::pg_sys::{self, AggSplit, Node, NodeTag, Plan};
 
 /// The `location` of a call whose argument is a state.
@@ -32,24 +30,19 @@ pub fn mark_as_begun(call: &mut pg_sys::Aggref, state: pg_sys::Oid) {
 /// # Safety
 /// `query` is valid.
 pub unsafe fn has_states(query: *mut pg_sys::Query) -> bool {
-    // SAFETY: `query` is valid; the walker needs no context.
-    unsafe { pg_sys::query_tree_walker(query, Some(finds_combined), null_mut(), 0) }
+    // SAFETY: `query` is valid.
+    unsafe { finds_combined(query.cast()) }
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn finds_combined(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
+unsafe fn finds_combined(node: *mut Node) -> bool {
+    // SAFETY: `node` is null or valid, and casts follow the tags.
     unsafe {
-        match (*node).type_ {
-            NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).location == COMBINED => true,
-            NodeTag::T_Query => {
-                pg_sys::query_tree_walker(node.cast(), Some(finds_combined), context, 0)
+        walk_tree(node, |node, tag| match tag {
+            NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).location == COMBINED => {
+                Step::Found
             }
-            _ => pg_sys::expression_tree_walker(node, Some(finds_combined), context),
-        }
+            _ => Step::Enter,
+        })
     }
 }
 
@@ -62,9 +55,7 @@ pub unsafe fn combine(planned: *mut pg_sys::PlannedStmt) {
     unsafe {
         let mut adjust = |aggregate: *mut pg_sys::Agg| {
             let plan = &(*aggregate).plan;
-            if finds_combined(plan.targetlist.cast(), null_mut())
-                || finds_combined(plan.qual.cast(), null_mut())
-            {
+            if finds_combined(plan.targetlist.cast()) || finds_combined(plan.qual.cast()) {
                 (*aggregate).aggsplit = AggSplit::AGGSPLIT_FINAL_DESERIAL;
             }
         };
@@ -87,45 +78,33 @@ pub unsafe fn stop_before_final_functions(plan: *mut Plan) -> bool {
         for_each_aggregate(plan, &mut |aggregate| {
             let calls = (*aggregate).plan.targetlist.cast();
             // Aggregates of subqueries are not marked: each node finishes them.
-            if finds_begun(calls, null_mut()) {
+            if finds_begun(calls) {
                 has_any = true;
                 (*aggregate).aggsplit = match (*aggregate).aggsplit {
                     AggSplit::AGGSPLIT_FINAL_DESERIAL => PASSED_ON,
                     _ => AggSplit::AGGSPLIT_INITIAL_SERIAL,
                 };
-                begin_calls(calls, (&raw mut (*aggregate).aggsplit).cast());
+                walk_expression(calls, |node, tag| match tag {
+                    NodeTag::T_Aggref => {
+                        (*node.cast::<pg_sys::Aggref>()).aggsplit = (*aggregate).aggsplit;
+                        Step::Skip
+                    }
+                    _ => Step::Enter,
+                });
             }
         });
     }
     has_any
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn finds_begun(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
+unsafe fn finds_begun(node: *mut Node) -> bool {
+    // SAFETY: `node` is null or valid, and casts follow the tags.
     unsafe {
-        if (*node).type_ == NodeTag::T_Aggref {
-            return (*node.cast::<pg_sys::Aggref>()).location == BEGUN;
-        }
-        pg_sys::expression_tree_walker(node, Some(finds_begun), context)
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn begin_calls(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; the plan is fresh; `context` points to the `aggsplit` of the plan node.
-    unsafe {
-        if (*node).type_ == NodeTag::T_Aggref {
-            (*node.cast::<pg_sys::Aggref>()).aggsplit = *context.cast::<AggSplit::Type>();
-            return false;
-        }
-        pg_sys::expression_tree_walker(node, Some(begin_calls), context)
+        walk_expression(node, |node, tag| match tag {
+            NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).location == BEGUN => Step::Found,
+            NodeTag::T_Aggref => Step::Skip,
+            _ => Step::Enter,
+        })
     }
 }
 

@@ -1,14 +1,13 @@
 //! The parameter values of a fragment: which come from sources, and which rarely change.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::hash::{DefaultHasher, Hasher};
-use std::ptr::null_mut;
 
 use cluster::sharding::Steady;
 use pg::Error;
 use pg::nodes::{has_parameter, mentions_of};
 use pg::strings::bytes_of;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag, Query};
 
 use crate::router::decision::refuse;
@@ -32,11 +31,10 @@ pub unsafe fn is_read_once(sent: *mut Query, key: &[Key], count: usize) -> bool 
 pub unsafe fn steady(values: &[*mut Node]) -> String {
     let (mut parameters, mut hasher) = (Vec::new(), DefaultHasher::new());
     for (number, value) in (1..).zip(values) {
-        // SAFETY: valid expressions; the walker needs no context.
+        // SAFETY: the values are valid expressions.
         unsafe {
-            let is_computed =
-                pg_sys::contain_mutable_functions(*value) && !has_parameter(*value, null_mut());
-            if is_computed || reads_source(*value, null_mut()) {
+            let is_computed = pg_sys::contain_mutable_functions(*value) && !has_parameter(*value);
+            if is_computed || reads_source(*value) {
                 parameters.push(number);
                 hasher.write(&bytes_of(pg_sys::nodeToString(value.cast())));
             }
@@ -59,7 +57,7 @@ pub unsafe fn from_sources(values: &[*mut Node]) -> Result<Vec<(usize, usize)>, 
                 if (*parameter).paramid >= FIRST {
                     found.push((at, ((*parameter).paramid - FIRST) as usize));
                 }
-            } else if reads_source(*value, null_mut()) {
+            } else if reads_source(*value) {
                 return refuse("it computes a value from a sub-select");
             }
         }
@@ -67,16 +65,12 @@ pub unsafe fn from_sources(values: &[*mut Node]) -> Result<Vec<(usize, usize)>, 
     Ok(found)
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn reads_source(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: the cast follows the tag.
+unsafe fn reads_source(node: *mut Node) -> bool {
+    // SAFETY: `node` is null or valid, and casts follow the tags.
     unsafe {
-        if (*node).type_ == NodeTag::T_Param {
-            return (*node.cast::<pg_sys::Param>()).paramid >= FIRST;
-        }
-        pg_sys::expression_tree_walker(node, Some(reads_source), context)
+        walk_expression(node, |node, tag| match tag {
+            NodeTag::T_Param if (*node.cast::<pg_sys::Param>()).paramid >= FIRST => Step::Found,
+            _ => Step::Enter,
+        })
     }
 }

@@ -39,7 +39,7 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
         // Other mentions of the expression have other parameters, and would not be null where it is left out.
         let mut grouped = cells::<pg_sys::SortGroupClause>(q.groupClause)
             .map(|it| pg_sys::get_sortgroupclause_expr(it, q.targetList));
-        if !q.groupingSets.is_null() && grouped.any(|it| has_parameter(it, std::ptr::null_mut())) {
+        if !q.groupingSets.is_null() && grouped.any(|it| has_parameter(it)) {
             return refuse("a grouping set has a value that is computed here");
         }
         let entries = cells::<pg_sys::RangeTblEntry>(q.rtable).count() as i32;

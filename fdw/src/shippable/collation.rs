@@ -2,8 +2,7 @@
 //! printed, so only those it would derive the same may matter: the foreign columns' own and, between nodes of one
 //! cluster (which have the same locale), the default.
 
-use std::ffi::c_void;
-
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::types::base_type;
@@ -83,25 +82,17 @@ pub(super) fn is_lost(parameter: &pg_sys::Param) -> bool {
 /// `expression` is null or a valid expression of an analysed query.
 #[allow(unsafe_code)]
 pub unsafe fn loses_collation(expression: *mut Node) -> bool {
-    // SAFETY: `expression` is null or a valid expression of an analysed query; the walker needs no context.
+    // SAFETY: `expression` is null or a valid expression of an analysed query; casts follow the tags.
     unsafe {
         pg_sys::exprCollation(expression) != pg_sys::InvalidOid
-            && visit(expression, std::ptr::null_mut())
-    }
-}
-
-#[allow(unsafe_code)]
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: null or a valid node; the cast follows the tag.
-    unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            None | Some(NodeTag::T_Query | NodeTag::T_CollateExpr) => false,
-            Some(NodeTag::T_Param) => {
-                let parameter = &*node.cast::<pg_sys::Param>();
-                parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN && is_lost(parameter)
-            }
-            Some(_) => pg_sys::expression_tree_walker(node, Some(visit), context),
-        }
+            && walk_expression(expression, |node, tag| match tag {
+                NodeTag::T_CollateExpr => Step::Skip,
+                NodeTag::T_Param => {
+                    let parameter = &*node.cast::<pg_sys::Param>();
+                    let is_external = parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN;
+                    if is_external && is_lost(parameter) { Step::Found } else { Step::Skip }
+                }
+                _ => Step::Enter,
+            })
     }
 }

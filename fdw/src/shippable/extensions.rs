@@ -2,11 +2,10 @@
 //! node, the objects that managed tables depend on.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use cluster::identifier;
 use pg::compat;
 use pg::strings::text_of;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
 use crate::options;
@@ -49,9 +48,12 @@ pub fn may_name(class: Oid, object: Oid) -> bool {
 /// `expression` is valid.
 pub unsafe fn comes_with_columns(class: Oid, object: Oid, expression: *mut Node) -> bool {
     let mut types: Vec<Oid> = Vec::new();
-    // SAFETY: `expression` is valid; the list comes back as the context.
+    // SAFETY: `expression` is valid; casts follow the tags.
     unsafe {
-        add_types(expression, (&raw mut types).cast());
+        walk_expression(expression, |node, tag| {
+            types.extend((tag == NodeTag::T_Var).then(|| pg_sys::exprType(node)));
+            Step::Enter
+        });
         let parts = |whole: Oid| {
             let (base, _) = base_type(whole, -1);
             [whole, base, pg_sys::get_element_type(base)]
@@ -73,25 +75,6 @@ pub unsafe fn comes_with_columns(class: Oid, object: Oid, expression: *mut Node)
             && known.iter().any(|kind| {
                 pg_sys::getExtensionOfObject(pg_sys::TypeRelationId, *kind) == extension
             })
-    }
-}
-
-/// Collects the types of columns.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn add_types(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; `context` is the list of `comes_with_columns`.
-    unsafe {
-        match (*node).type_ {
-            NodeTag::T_Var => {
-                (*context.cast::<Vec<Oid>>()).push((*node.cast::<pg_sys::Var>()).vartype);
-                false
-            }
-            NodeTag::T_Query => false,
-            _ => pg_sys::expression_tree_walker(node, Some(add_types), context),
-        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! while a statement is planned that touches a sharded table.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_char, c_int};
 
 use cluster::metadata::LogVersion;
 use cluster::sharding::Share;
@@ -15,6 +15,7 @@ use fdw::node_statement::{self, Rewritten, Write};
 use fdw::router::{self, Planned};
 use pg::compat::{self, raw};
 use pg::lists::cells;
+use pg::walk::{Step, walk_tree};
 use pg::{Report, functions, plans};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
@@ -318,7 +319,12 @@ unsafe fn reads_sharded(query: *mut pg_sys::Query) -> Result<bool, Report> {
         if is_flat(query) {
             partitioned.extend(partitioned_tables(query));
         } else {
-            visit(query.cast(), (&raw mut partitioned).cast());
+            walk_tree(query.cast(), |node, tag| {
+                if tag == pg_sys::NodeTag::T_Query {
+                    partitioned.extend(partitioned_tables(node.cast()));
+                }
+                Step::Enter
+            });
         }
     }
     if partitioned.is_empty() {
@@ -349,23 +355,5 @@ unsafe fn partitioned_tables(query: *mut pg_sys::Query) -> impl Iterator<Item = 
                     && (**entry).relkind == pg_sys::RELKIND_PARTITIONED_TABLE as c_char
             })
             .map(|entry| (*entry).relid)
-    }
-}
-
-/// Collects the partitioned tables.
-#[pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut pg_sys::Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; `context` is the vector of `reads_sharded`.
-    unsafe {
-        if (*node).type_ != pg_sys::NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(visit), context);
-        }
-        let query: *mut pg_sys::Query = node.cast();
-        let partitioned = &mut *context.cast::<Vec<pg_sys::Oid>>();
-        partitioned.extend(partitioned_tables(query));
-        pg_sys::query_tree_walker(query, Some(visit), context, 0)
     }
 }

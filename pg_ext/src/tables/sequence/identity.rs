@@ -6,6 +6,7 @@
 use std::ffi::c_void;
 
 use pg::lists::list_of;
+use pg::walk::{any, walk_tree};
 use pg::{OrRaise, Report, compat};
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
@@ -25,29 +26,17 @@ const IDENTITY: pg_sys::Oid = pg_sys::C_COLLATION_OID;
 pub unsafe fn replace_identity_values(
     query: *mut pg_sys::Query,
 ) -> Result<*mut pg_sys::Query, Report> {
-    // SAFETY: `query` belongs to the planner; the walker and the mutator need no context.
+    // SAFETY: `query` belongs to the planner; the mutator needs no context.
     unsafe {
         let writes =
             (*query).commandType != pg_sys::CmdType::CMD_SELECT || (*query).hasModifyingCTE;
-        if !writes || !find(query.cast(), std::ptr::null_mut()) || registry()?.has_no_sequences() {
+        if !writes
+            || !walk_tree(query.cast(), any(pg_sys::NodeTag::T_NextValueExpr))
+            || registry()?.has_no_sequences()
+        {
             return Ok(query);
         }
         Ok(compat::mutate_query(query, mutate, std::ptr::null_mut(), 0))
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn find(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags.
-    unsafe {
-        match (*node).type_ {
-            NodeTag::T_NextValueExpr => true,
-            NodeTag::T_Query => pg_sys::query_tree_walker(node.cast(), Some(find), context, 0),
-            _ => pg_sys::expression_tree_walker(node, Some(find), context),
-        }
     }
 }
 

@@ -1,0 +1,77 @@
+//! PostgreSQL's tree walkers, with a closure in place of a C function and its untyped context.
+
+use std::ffi::c_void;
+
+use pgrx::pg_sys::{self, Node, NodeTag};
+
+/// How a walk goes on after a node.
+#[derive(Clone, Copy)]
+pub enum Step {
+    /// The node's children come next.
+    Enter,
+    /// The node's children are left out.
+    Skip,
+    /// The walk ends, and returns true.
+    Found,
+}
+
+struct Walk<'a> {
+    visit: &'a mut dyn FnMut(*mut Node, NodeTag) -> Step,
+    enters_queries: bool,
+}
+
+/// Visits the nodes of an expression, parents first, but not those within its sub-selects.
+///
+/// # Safety
+/// `node` is null or valid, and `visit` leaves it so.
+#[allow(unsafe_code)]
+pub unsafe fn walk_expression(
+    node: *mut Node,
+    mut visit: impl FnMut(*mut Node, NodeTag) -> Step,
+) -> bool {
+    // SAFETY: `node` is null or valid.
+    unsafe { step(node, &mut Walk { visit: &mut visit, enters_queries: false }) }
+}
+
+/// Visits the nodes of a query or an expression, parents first, with those of all queries within it.
+///
+/// # Safety
+/// `node` is null or valid, and `visit` leaves it so.
+#[allow(unsafe_code)]
+pub unsafe fn walk_tree(
+    node: *mut Node,
+    mut visit: impl FnMut(*mut Node, NodeTag) -> Step,
+) -> bool {
+    // SAFETY: `node` is null or valid.
+    unsafe { step(node, &mut Walk { visit: &mut visit, enters_queries: true }) }
+}
+
+/// A visitor that finds any node of one kind.
+pub fn any(wanted: NodeTag) -> impl Fn(*mut Node, NodeTag) -> Step {
+    move |_, tag| if tag == wanted { Step::Found } else { Step::Enter }
+}
+
+#[allow(unsafe_code)]
+unsafe fn step(node: *mut Node, walk: &mut Walk<'_>) -> bool {
+    // SAFETY: `node` is null or valid, the cast follows its tag, and `walk` outlives the walk of its children.
+    unsafe {
+        let Some(tag) = node.as_ref().map(|node| node.type_) else { return false };
+        let (next, enters_queries) = ((walk.visit)(node, tag), walk.enters_queries);
+        let context = std::ptr::from_mut(walk).cast();
+        match next {
+            Step::Found => true,
+            Step::Skip => false,
+            Step::Enter if tag == NodeTag::T_Query => {
+                enters_queries && pg_sys::query_tree_walker(node.cast(), Some(walker), context, 0)
+            }
+            Step::Enter => pg_sys::expression_tree_walker(node, Some(walker), context),
+        }
+    }
+}
+
+#[allow(unsafe_code)]
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn walker(node: *mut Node, walk: *mut c_void) -> bool {
+    // SAFETY: PostgreSQL passes null or a valid node, and the context that `step` has given it.
+    unsafe { step(node, &mut *walk.cast()) }
+}
