@@ -87,6 +87,9 @@ fn redistribute(
     colocate_with: Option<&str>,
     replicas: Option<i32>,
 ) -> Result<(), Report> {
+    if let Some(root) = colocate_with.map(rebuild::relation_named).transpose()?.flatten() {
+        check_replicas(rel, root, replicas)?;
+    }
     rebuild_tables(Redistribution {
         distributed_by: distributed_by.map(str::to_owned),
         num_parts,
@@ -94,6 +97,36 @@ fn redistribute(
         replicas,
         ..of_sharded(rel, Goal::Sharded)?
     })
+}
+
+/// A table that is colocated with `root` gets its number of replicas. Refuses another `wanted` number, and warns if the
+/// table loses replicas without having asked for that.
+fn check_replicas(rel: pg_sys::Oid, root: pg_sys::Oid, wanted: Option<i32>) -> Result<(), Report> {
+    let (registry, levels) = (registry()?, replica_levels::levels()?);
+    let level_of = |rel| {
+        registry.table_of(rel).map(|it| levels.get(&it.group_id).map_or(0, |it| i32::from(*it)))
+    };
+    let (Some(before), Some(after)) = (level_of(rel), level_of(root)) else { return Ok(()) };
+    let (table, root) = (printed_name(rel), printed_name(root));
+    if wanted.is_some_and(|wanted| wanted != after) {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+            format!("table {table} cannot have another number of replicas than table {root}"),
+        )
+        .detail(format!("Colocated tables have the same number, which is {after} here."))
+        .hint("Change that of the other table first, with shardman.set_replevel()."));
+    }
+    if wanted.is_none() && after < before {
+        ereport!(
+            PgLogLevel::WARNING,
+            PgSqlErrorCode::ERRCODE_WARNING,
+            format!("the number of replicas of table {table} falls from {before} to {after}"),
+            format!(
+                "It has as many as table {root}. shardman.set_replevel() changes the number for both."
+            )
+        );
+    }
+    Ok(())
 }
 
 /// Resolves a table's name under the user's search path, and returns it qualified.

@@ -5,6 +5,8 @@ use regress::{Moment, Session, TestCluster, eventually, key_on_node};
 
 use super::bank::{BOUND, amid_transfers, bank};
 use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
+use crate::one_node_data::warnings;
+use crate::twins::are_refused;
 
 /// PostgreSQL shortens the names of its partitions' indexes to the same.
 const LONG: &str = "note_with_a_name_that_leaves_no_room_for_numbers";
@@ -261,5 +263,22 @@ fn the_default_number_of_replicas_does_not_reach_existing_tables() -> anyhow::Re
         session.run("ROLLBACK")?;
     }
     assert_eq!(seen, [0, 0]);
+    Ok(())
+}
+
+#[test]
+fn a_table_does_not_lose_its_replicas_to_colocation_in_silence() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE bare (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    session
+        .run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2, replicas = 1)")?;
+    have_replicas(&[&cluster.superuser(1)?, &cluster.superuser(2)?])?;
+    are_refused(
+        &session,
+        &[("ALTER TABLE t SET (colocate_with = 'bare', replicas = 1)", "22023")],
+    )?;
+    session.run("ALTER TABLE t SET (colocate_with = 'bare')")?;
+    assert_eq!(warnings(&cluster, "falls from 1 to 0")?, 1);
     Ok(())
 }
