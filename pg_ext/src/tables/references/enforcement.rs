@@ -16,7 +16,6 @@ use super::pending::{Batch, Change, forget, has_action_to_come, references, take
 use super::violation::{
     not_present, referenced_before_action, reused_under_two_keys, still_referenced,
 };
-use crate::catalog::registry;
 
 /// Values of rows that reference others, or were referenced.
 pub type KeysToCheck = (Rc<ForeignKey>, Vec<Values>);
@@ -78,7 +77,7 @@ pub fn check_early(key: &Rc<ForeignKey>) -> Result<(), Report> {
     Ok(())
 }
 
-/// Runs the actions, and adds what is to be checked. Former keys come with the result of [`is_restricted`].
+/// Runs the actions, and adds what is to be checked. Former keys come with whether RESTRICT applies.
 fn act_on(
     pending: Vec<Batch>,
     checked: &mut Vec<(KeysToCheck, bool)>,
@@ -106,7 +105,7 @@ fn act_on(
                 act(&key, event, action, changes)?;
             } else {
                 let old = changes.into_iter().map(|(old, _)| old).collect();
-                checked.push(((key.clone(), old), is_restricted(&key, event)?));
+                checked.push(((key.clone(), old), action == Action::Restrict));
             }
         }
         if !passed.is_empty() {
@@ -138,20 +137,8 @@ pub fn check_references(referencing: &[KeysToCheck]) -> Result<(), Report> {
     Ok(())
 }
 
-/// Whether RESTRICT certainly applies to an event, so that no other row may take over the old key. A row that moves to
-/// another partition looks deleted, and keeps its key unless that has all distribution columns.
-fn is_restricted(key: &ForeignKey, event: Event) -> Result<bool, Report> {
-    if event == Event::Update || key.on_update != Action::Restrict {
-        return Ok(key.on_update == Action::Restrict);
-    }
-    let is_in_key = |name: &String| key.columns(End::Referenced).any(|it| it.name == *name);
-    let registry = registry()?;
-    let table = registry.table_of(key.rel(End::Referenced));
-    Ok(key.on_delete == Action::Restrict
-        && table.is_some_and(|it| it.distribution_columns.iter().all(is_in_key)))
-}
-
-/// Checks that no row is left referencing these former keys of referenced rows.
+/// Checks that no row is left referencing these former keys of referenced rows. Under RESTRICT it does not help
+/// that another row has taken a key.
 fn check_gone(key: &ForeignKey, values: &[Values], is_restricted: bool) -> Result<(), Report> {
     let values: Vec<&Values> = values.iter().collect();
     let referenced = find_keys(key, End::Referencing, End::Referenced, &values)?;

@@ -17,6 +17,7 @@ mod enforcement;
 mod histories;
 mod key;
 mod lookup;
+mod moved;
 mod partitions;
 mod pending;
 mod scope;
@@ -30,6 +31,7 @@ pub use create::{create_triggers, has_cross_node_key, update_all_triggers, updat
 pub use enforcement::{enforce_pending, is_acting};
 pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use scope::{key_against_moves, key_with_action_on, restore_triggers, stays_on_a_node};
+pub use trigger::record_move;
 pub use validation::check_new;
 pub use violation::add_violation_fields;
 

@@ -14,6 +14,7 @@ use super::enforcement::enforce_pending;
 use super::histories::{Histories, Outcome};
 use super::key::{Action, ForeignKey};
 use super::lookup::{Values, without_nulls};
+use super::moved;
 use crate::tables::unique;
 
 /// A change of a row.
@@ -25,7 +26,7 @@ pub enum Change {
     Gone(Values),
     /// The row had the first key, and has the second, where None is NULL.
     Became(Values, Vec<Option<String>>),
-    /// The row had this key between two others. No action runs for it, since it may be another row's.
+    /// The row had this key between two others, or has taken it to another partition. No action runs for it.
     Passed(Values),
 }
 
@@ -151,6 +152,11 @@ pub fn record_referenced(
     });
 }
 
+/// Records, in a trigger, that a row has moved with its key. A trigger of the new partition may have skipped it.
+pub fn record_kept(key: &Rc<ForeignKey>, values: Values) {
+    with_batch(key, |batch| batch.add(Change::Passed(values)));
+}
+
 /// Whether a statement further out has given up a key, and its action is yet to run.
 pub fn awaits_action(key: &Rc<ForeignKey>, values: &Values) -> bool {
     is_pending_above(trigger_depth(), key, values, |batch| &batch.acted_on)
@@ -258,10 +264,13 @@ pub unsafe fn at_transaction(event: XactEvent::Type) {
     }
 }
 
-/// SAFETY: called by PostgreSQL; raises nothing.
+/// Passes what a subtransaction has recorded to its parent, or forgets it. Raises nothing.
 pub fn at_subtransaction(event: SubXactEvent::Type, sub: Subtransaction) {
     PENDING.with_borrow_mut(|pending| match event {
-        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => pending.retain(|it| it.recorded_in < sub.id),
+        SubXactEvent::SUBXACT_EVENT_ABORT_SUB => {
+            pending.retain(|it| it.recorded_in < sub.id);
+            moved::forget_since(sub.id);
+        }
         SubXactEvent::SUBXACT_EVENT_COMMIT_SUB => {
             for it in pending.iter_mut().filter(|it| it.recorded_in == sub.id) {
                 it.recorded_in = sub.parent;

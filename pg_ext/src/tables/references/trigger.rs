@@ -11,7 +11,10 @@ use pgrx::prelude::*;
 use super::enforcement::check_early;
 use super::key::{Column, End, ForeignKey, key_of};
 use super::lookup::without_nulls;
-use super::pending::{awaits_action, awaits_cascade, record_referenced, record_referencing};
+use super::moved;
+use super::pending::{
+    awaits_action, awaits_cascade, record_kept, record_referenced, record_referencing,
+};
 use super::violation::{changed_before_action, mixed_nulls, referenced_before_action};
 use crate::tables::calls::{function_info, trigger_data};
 use crate::tables::portable::print;
@@ -60,11 +63,42 @@ unsafe fn record_change(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), 
                 if awaits_action(&key, &old) || awaits_cascade(&key, &old) {
                     return Err(changed_before_action(&key));
                 }
-                record_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after);
+                match after.or_else(|| moved::take(key.constraint, &before)) {
+                    Some(new) if new == before => record_kept(&key, old),
+                    after => record_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after),
+                }
                 Ok(())
             }
         }
     }
+}
+
+/// Records that the row which is being updated in `partition` of `table` leaves it, as `new`.
+///
+/// # Safety
+/// `partition` is a result relation of the running statement, and `new` is a filled slot of it.
+pub unsafe fn record_move(
+    table: pg_sys::Oid,
+    partition: &pg_sys::ResultRelInfo,
+    new: *mut pg_sys::TupleTableSlot,
+) -> Result<(), Report> {
+    let old = partition.ri_oldTupleSlot;
+    // SAFETY: the slot is null until the executor puts the old version of an updated row into it.
+    if unsafe { old.as_ref() }
+        .is_none_or(|it| u32::from(it.tts_flags) & pg_sys::TTS_FLAG_EMPTY != 0)
+    {
+        return Ok(());
+    }
+    for constraint in moved::restricting_keys(table)?.iter().copied() {
+        let key = key_of(constraint)?;
+        // SAFETY: both slots are filled with rows of the open partition.
+        let [old, new] = [old, new].map(|slot| unsafe {
+            let row = pg_sys::ExecFetchSlotHeapTuple(slot, false, std::ptr::null_mut());
+            row_of(&key, End::Referenced, partition.ri_RelationDesc, row)
+        });
+        moved::record(constraint, old, new);
+    }
+    Ok(())
 }
 
 fn record_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {

@@ -169,7 +169,7 @@ pub unsafe fn free(change: Change) {
     }
 }
 
-/// SAFETY: called by PostgreSQL; raises nothing.
+/// Forgets the waiting events when the transaction ends. Raises nothing.
 pub fn at_transaction(event: XactEvent::Type) {
     use XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_ABORT | XACT_EVENT_PREPARE) {
@@ -179,7 +179,7 @@ pub fn at_transaction(event: XactEvent::Type) {
     }
 }
 
-/// SAFETY: called by PostgreSQL; raises nothing.
+/// Passes what a subtransaction has recorded to its parent, or forgets it. Raises nothing.
 pub fn at_subtransaction(event: SubXactEvent::Type, sub: Subtransaction) {
     // A trigger with an EXCEPTION clause comes here for each row, so earlier rows must not be visited.
     let has_only_queued = LAST_FIRED_IN.get() < sub.id;

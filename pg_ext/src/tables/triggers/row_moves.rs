@@ -159,7 +159,10 @@ unsafe extern "C-unwind" fn evaluate(
             (*partition).ri_PartitionCheckExpr = expression;
             match table {
                 _ if stays => {}
-                Kind::Sharded => check_move(estate, partition)?,
+                Kind::Sharded => {
+                    check_move(estate, partition)?;
+                    references::record_move(table_of(partition), &*partition, row)?;
+                }
                 Kind::Replicated => return Err(moved_by_merge(table_of(partition)).into()),
             }
             Ok(stays)

@@ -204,7 +204,7 @@ pub unsafe fn at_transaction(event: XactEvent::Type) {
     }
 }
 
-/// SAFETY: called by PostgreSQL; raises nothing.
+/// Passes what a subtransaction has recorded to its parent, or forgets it. Raises nothing.
 pub fn at_subtransaction(event: SubXactEvent::Type, sub: Subtransaction) {
     if event == SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
         claims::forget_since(sub.id);

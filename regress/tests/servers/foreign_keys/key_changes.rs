@@ -384,3 +384,37 @@ fn restrict_lets_no_other_row_take_over_a_referenced_key() -> anyhow::Result<()>
         "TABLE p ORDER BY id",
     )
 }
+
+#[test]
+fn restrict_takes_a_row_that_moves_for_updated() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    let options = "distributed_by = 'id', num_parts = 4";
+    for actions in ["UPDATE RESTRICT", "DELETE RESTRICT", "UPDATE RESTRICT ON DELETE RESTRICT"] {
+        twins.create("CREATE TABLE p (id int PRIMARY KEY, code numeric UNIQUE)", options)?;
+        twins.create(
+            &format!("CREATE TABLE c (id int, code numeric REFERENCES p (code) ON {actions})"),
+            options,
+        )?;
+        twins.compare(
+            &[
+                "INSERT INTO p SELECT i, i FROM generate_series(1, 12) AS i",
+                "INSERT INTO c TABLE p",
+            ],
+            "TABLE c ORDER BY id",
+        )?;
+        for statement in [
+            "UPDATE p SET id = 21, code = 2.00 WHERE id = 2",
+            "UPDATE p SET id = 23 WHERE id = 3",
+            "UPDATE p SET id = id + 100, code = code",
+            "UPDATE p SET id = p.id + 100 FROM c WHERE c.code = p.code",
+            "UPDATE p SET id = id + 100, code = code * 1.0 WHERE code = 5",
+            "WITH u AS (UPDATE p SET id = id + 1000, code = -id WHERE code = 6 RETURNING id) INSERT INTO p SELECT -id, 6 FROM u",
+            "WITH d AS (DELETE FROM p WHERE code = 7 RETURNING *) INSERT INTO p SELECT -id, code FROM d",
+        ] {
+            twins.compare(&[statement; 2], "TABLE p ORDER BY id")?;
+        }
+        twins.compare(&["DROP TABLE c, p"], "SELECT")?;
+    }
+    Ok(())
+}
