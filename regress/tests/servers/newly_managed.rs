@@ -254,3 +254,15 @@ fn truncate_goes_by_the_schema_that_it_finds_after_its_wait() -> anyhow::Result<
     assert_eq!(two.integer("SELECT count(*) FROM old")?, 0);
     Ok(())
 }
+
+#[test]
+fn create_trigger_reports_a_table_that_was_dropped_while_it_waited() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster
+        .session(1)?
+        .run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    let create = "CREATE TRIGGER g BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+    let outcome = behind_change(&cluster, "DROP TABLE t", create);
+    assert_eq!(code_of(&outcome), Some("42P01"), "{outcome:?}");
+    Ok(())
+}

@@ -359,7 +359,7 @@ unsafe fn carry(
                 }
                 // A row trigger belongs to the table that holds the row: with a copy on the remote partition it would
                 // fire twice.
-                pg_sys::NodeTag::T_CreateTrigStmt if !is_replicated => {
+                pg_sys::NodeTag::T_CreateTrigStmt if registry.table_of(rel).is_some() => {
                     here.carried.foreign_leaves = ForeignLeaves::Hide;
                 }
                 _ => {}
