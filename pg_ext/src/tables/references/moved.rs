@@ -20,26 +20,31 @@ use crate::catalog::queries;
 type Key = Vec<Option<String>>;
 /// The new keys of rows, by foreign key and old key.
 type Moves = HashMap<(Oid, Key), (Key, SubTransactionId)>;
+/// Foreign keys, each with whether it is one between nodes.
+type Restricting = Rc<[(Oid, bool)]>;
 
 thread_local! {
     /// The moves whose triggers have not fired yet.
     static MOVES: TxnLocal<Moves> = const { TxnLocal::unset() };
-    static RESTRICTING: RefCell<Cache<Oid, Rc<[Oid]>>> = RefCell::default();
+    static RESTRICTING: RefCell<Cache<Oid, Restricting>> = RefCell::default();
 }
 
-/// The foreign keys between nodes that reference a table with RESTRICT.
-pub fn restricting_keys(rel: Oid) -> Result<Rc<[Oid]>, Report> {
+/// The foreign keys that reference a table with RESTRICT.
+pub fn restricting_keys(rel: Oid) -> Result<Restricting, Report> {
     get_or_load(&RESTRICTING, rel, || {
         let rows = queries::read_latest(
             PG_CONSTRAINT,
-            "SELECT DISTINCT k.oid FROM pg_catalog.pg_trigger AS t
-                  JOIN pg_catalog.pg_constraint AS k ON k.oid OPERATOR(pg_catalog.=) t.tgconstraint
-             WHERE t.tgrelid OPERATOR(pg_catalog.=) $1
-               AND t.tgfoid OPERATOR(pg_catalog.=) pg_catalog.to_regproc('shardman.keep_referenced')
+            "SELECT k.oid, EXISTS (
+                        SELECT FROM pg_catalog.pg_trigger AS t WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid
+                           AND t.tgfoid OPERATOR(pg_catalog.=) pg_catalog.to_regproc('shardman.keep_referenced'))
+             FROM pg_catalog.pg_constraint AS k
+                  JOIN shardman.sharded_table AS s ON s.rel OPERATOR(pg_catalog.=) k.conrelid
+             WHERE k.confrelid OPERATOR(pg_catalog.=) $1
+               AND (pg_catalog.to_jsonb(k) OPERATOR(pg_catalog.->>) 'conenforced')::boolean IS NOT FALSE
                AND 'r' OPERATOR(pg_catalog.=) ANY (ARRAY[k.confdeltype, k.confupdtype])",
             &[rel.into()],
         )?;
-        Ok(parse_all::<Oid>(&rows)?.into())
+        Ok(parse_all::<(Oid, bool)>(&rows)?.into())
     })
 }
 

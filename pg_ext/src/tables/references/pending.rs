@@ -94,8 +94,16 @@ fn next_place() -> usize {
 
 /// Calls `act` with the batch of the running trigger.
 fn with_batch<R>(key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
+    with_batch_at(trigger_depth(), key, act)
+}
+
+/// Records a change of the running statement before its triggers fire.
+pub fn record_ahead(key: &Rc<ForeignKey>, change: Change) {
+    with_batch_at(trigger_depth() + 1, key, |batch| batch.add(change));
+}
+
+fn with_batch_at<R>(depth: i32, key: &Rc<ForeignKey>, act: impl FnOnce(&mut Batch) -> R) -> R {
     let recorded_in = transaction::subtransaction_id();
-    let depth = trigger_depth();
     PENDING.with_borrow_mut(|pending| {
         let is_one = |it: &Batch| {
             it.key.constraint == key.constraint

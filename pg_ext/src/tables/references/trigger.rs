@@ -9,11 +9,12 @@ use pgrx::pg_sys::{Datum, HeapTuple};
 use pgrx::prelude::*;
 
 use super::enforcement::check_early;
-use super::key::{Column, End, ForeignKey, key_of};
+use super::key::{Action, Column, End, ForeignKey, key_of};
 use super::lookup::without_nulls;
 use super::moved;
 use super::pending::{
-    awaits_action, awaits_cascade, record_kept, record_referenced, record_referencing,
+    Change, awaits_action, awaits_cascade, record_ahead, record_kept, record_referenced,
+    record_referencing,
 };
 use super::violation::{changed_before_action, mixed_nulls, referenced_before_action};
 use crate::tables::calls::{function_info, trigger_data};
@@ -82,6 +83,11 @@ pub unsafe fn record_move(
     partition: &pg_sys::ResultRelInfo,
     new: *mut pg_sys::TupleTableSlot,
 ) -> Result<(), Report> {
+    // SAFETY: only this process's main thread writes the setting.
+    if unsafe { pg_sys::SessionReplicationRole } as u32 == pg_sys::SESSION_REPLICATION_ROLE_REPLICA
+    {
+        return Ok(());
+    }
     let old = partition.ri_oldTupleSlot;
     // SAFETY: the slot is null until the executor puts the old version of an updated row into it.
     if unsafe { old.as_ref() }
@@ -89,14 +95,21 @@ pub unsafe fn record_move(
     {
         return Ok(());
     }
-    for constraint in moved::restricting_keys(table)?.iter().copied() {
+    for (constraint, is_between_nodes) in moved::restricting_keys(table)?.iter().copied() {
         let key = key_of(constraint)?;
         // SAFETY: both slots are filled with rows of the open partition.
         let [old, new] = [old, new].map(|slot| unsafe {
             let row = pg_sys::ExecFetchSlotHeapTuple(slot, false, std::ptr::null_mut());
             row_of(&key, End::Referenced, partition.ri_RelationDesc, row)
         });
-        moved::record(constraint, old, new);
+        if is_between_nodes {
+            moved::record(constraint, old, new);
+        } else if key.on_delete != Action::Restrict
+            && let Some(old) = without_nulls(&old)
+        {
+            // PostgreSQL enforces this key, but sees only a deletion.
+            record_ahead(&key, Change::Became(old, new));
+        }
     }
     Ok(())
 }

@@ -418,3 +418,26 @@ fn restrict_takes_a_row_that_moves_for_updated() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn restrict_of_a_colocated_key_holds_for_a_row_that_moves() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE p (id int PRIMARY KEY, v int)",
+        "distributed_by = 'id', num_parts = 6",
+    )?;
+    twins.create(
+        "CREATE TABLE c (id int REFERENCES p ON UPDATE RESTRICT)",
+        "distributed_by = 'id', colocate_with = 'p'",
+    )?;
+    twins
+        .compare(&["INSERT INTO p VALUES (1, 1), (5, 5)", "INSERT INTO c VALUES (1)"], "TABLE c")?;
+    for statement in [
+        "WITH u AS (UPDATE p SET id = 2 WHERE v = 1 RETURNING v) INSERT INTO p SELECT 1, 2 FROM u",
+        "UPDATE p SET id = id + 1 WHERE v = 5",
+    ] {
+        twins.compare(&[statement; 2], "TABLE p ORDER BY id")?;
+    }
+    Ok(())
+}
