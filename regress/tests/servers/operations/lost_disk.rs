@@ -112,9 +112,10 @@ impl<'a> LostDisk<'a> {
         let directory = PathBuf::from(lost.value("SHOW data_directory")?);
         cluster.on_node("kill", node)?;
         let erased = Erased::erase(directory)?;
-        let other = cluster.superuser(node % NODES + 1)?;
         let left = format!("SELECT count(*) FROM shardman.placement WHERE node_id = {id}");
-        eventually("others go on with its partitions", BOUND, || {
+        poll_slowly("others go on with its partitions", BOUND, || {
+            // A node fences itself and ends its sessions if the election of a new leader outlasts its lease.
+            let other = cluster.superuser(node % NODES + 1)?;
             Ok((other.integer(&left)? == 0).then_some(()))
         })?;
         Ok(LostDisk { cluster, node, id, erased })
