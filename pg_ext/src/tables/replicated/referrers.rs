@@ -15,8 +15,9 @@ use super::ship::needs_all_nodes;
 use crate::catalog::constraints::set_validated;
 use crate::catalog::{queries, registry};
 
-/// The foreign keys with actions to table `$2` of schema `$1`; those to its primary key only if `$3`. Other nodes run
-/// it as the user, so it reads PostgreSQL's catalogues only, and knows a replicated table by its trigger.
+/// The foreign keys with one of the actions `$4` to table `$2` of schema `$1`; those to its primary key only if `$3`.
+/// Other nodes run it as the user, so it reads PostgreSQL's catalogues only, and knows a replicated table by its
+/// trigger.
 const WITH_ACTIONS: &str = "
     SELECT k.conname::pg_catalog.text FROM pg_catalog.pg_constraint AS k
          JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) k.confrelid
@@ -24,11 +25,16 @@ const WITH_ACTIONS: &str = "
          JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
     WHERE n.nspname::pg_catalog.text OPERATOR(pg_catalog.=) $1::pg_catalog.text
       AND c.relname::pg_catalog.text OPERATOR(pg_catalog.=) $2::pg_catalog.text AND ($3::pg_catalog.bool OR NOT i.indisprimary)
-      AND ARRAY[k.confdeltype, k.confupdtype] OPERATOR(pg_catalog.&&) '{c,n,d}'::pg_catalog.\"char\"[]
+      AND ARRAY[k.confdeltype, k.confupdtype] OPERATOR(pg_catalog.&&) $4::pg_catalog.text::pg_catalog.\"char\"[]
       AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t
                       WHERE t.tgrelid OPERATOR(pg_catalog.=) k.conrelid AND t.tgisinternal
                         AND t.tgname OPERATOR(pg_catalog.=) 'shardman_lock'::pg_catalog.name)
     ORDER BY 1 LIMIT 1";
+
+/// The actions that change referencing rows, as `pg_constraint` has them.
+const CHANGING: &str = "{c,n,d}";
+/// Those actions and RESTRICT, which all have to see each change of a referenced row.
+const CHANGING_OR_RESTRICT: &str = "{c,n,d,r}";
 
 /// Refuses a change of keys that would reach these nodes as a deletion and an insertion, or a deletion that would
 /// not reach them at all, if a foreign key there acts on it. That may be one of an ordinary table, which only its
@@ -38,7 +44,9 @@ pub fn refuse_actions(
     nodes: &[cluster::NodeId],
     is_concerned: bool,
 ) -> Result<(), Report> {
-    let Some(constraint) = key_with_action(rel, nodes, is_concerned)? else { return Ok(()) };
+    let Some(constraint) = key_with_action(rel, nodes, is_concerned, CHANGING_OR_RESTRICT)? else {
+        return Ok(());
+    };
     let table = printed_name(rel);
     Err(Report::not_supported(format!("cannot change or reuse a key of replicated table {table} while another write of the table is under way"),
     )
@@ -48,7 +56,7 @@ pub fn refuse_actions(
 
 /// Refuses to remove surplus rows from a node's copy if a foreign key there would act on that.
 pub fn refuse_actions_of_repair(rel: pg_sys::Oid, node: cluster::NodeId) -> Result<(), Report> {
-    let Some(constraint) = key_with_action(rel, &[node], true)? else { return Ok(()) };
+    let Some(constraint) = key_with_action(rel, &[node], true, CHANGING)? else { return Ok(()) };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
         format!("cannot remove rows from the copy of {} on node {node}", printed_name(rel)),
@@ -62,9 +70,14 @@ fn key_with_action(
     rel: pg_sys::Oid,
     nodes: &[cluster::NodeId],
     is_concerned: bool,
+    actions: &str,
 ) -> Result<Option<String>, Report> {
     let (schema, name) = (syscache::schema_name_of(rel), syscache::relation_name(rel));
-    let call = Call::new(WITH_ACTIONS).text(&schema).text(&name).text(&is_concerned.to_string());
+    let call = Call::new(WITH_ACTIONS)
+        .text(&schema)
+        .text(&name)
+        .text(&is_concerned.to_string())
+        .text(actions);
     let found = Everywhere::open(nodes).and_then(|nodes| nodes.call(call, false)?.answers());
     Ok(found.map_err(needs_all_nodes)?.into_iter().next())
 }

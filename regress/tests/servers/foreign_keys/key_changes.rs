@@ -441,3 +441,33 @@ fn restrict_of_a_colocated_key_holds_for_a_row_that_moves() -> anyhow::Result<()
     }
     Ok(())
 }
+
+#[test]
+fn no_trigger_hands_a_restricted_key_of_a_replicated_table_to_another_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let nodes = sessions(&cluster)?;
+    for column in ["id", "code"] {
+        nodes[0].run(&format!(
+            "CREATE TABLE p (id int PRIMARY KEY, code int UNIQUE) WITH (replicated);
+             CREATE TABLE c (id int, p int REFERENCES p ({column}) ON UPDATE RESTRICT ON DELETE RESTRICT)
+                 WITH (distributed_by = 'id', num_parts = 2);
+             INSERT INTO p VALUES (1, 1), (4, 4); INSERT INTO c VALUES (1, 1);
+             CREATE FUNCTION hand_over_{column}() RETURNS trigger LANGUAGE plpgsql AS
+                 'BEGIN UPDATE p SET {column} = 1 WHERE {column} = 4; RETURN NULL; END';
+             CREATE TRIGGER z AFTER DELETE OR UPDATE ON p FOR EACH ROW EXECUTE FUNCTION hand_over_{column}()"
+        ))?;
+        for change in ["DELETE FROM p".to_owned(), format!("UPDATE p SET {column} = 13")] {
+            for node in &nodes {
+                // The node of the referencing row finds the violation first. Another node may get the trigger's
+                // change ahead of the statement's, and find the value taken.
+                let error = node.failure(&format!("{change} WHERE id = 1"))?;
+                ensure!(
+                    ["23503", "23001", "23505", "0A000"].contains(&error.code().code()),
+                    "{column}, {change}: {error:?}"
+                );
+            }
+        }
+        nodes[0].run("DROP TABLE c, p")?;
+    }
+    Ok(())
+}
