@@ -9,7 +9,7 @@ use cluster::{Identity, SystemIdentifier};
 use pg::{Report, strings};
 use pgrx::prelude::*;
 
-use super::serving::identities_had;
+use super::serving::{identities_had, note_member};
 
 thread_local! {
     /// Read once, and again when the server is a member of a restored cluster.
@@ -79,6 +79,7 @@ pub fn my_identity_if_any() -> Result<Option<Rc<Identity>>, Report> {
         .detail("The folder \"shardman\" of the data directory was copied from another server.")
         .hint("Start the server that the folder belongs to. If this one never was a member of a cluster, move the folder away."));
     }
+    note_member(count);
     let identity = Rc::new(identity);
     IDENTITY.set(Some((count, identity.clone())));
     Ok(Some(identity))

@@ -42,8 +42,9 @@ pub struct ServingState {
     lease_term: AtomicU64,
     /// Whether the node is joining, or has failed to: its copies are not whole, and nobody keeps them.
     is_joining: AtomicU32,
-    /// Whether the server is in no cluster. It may still have the tables of one that it has left.
-    is_outside: AtomicU32,
+    /// One more than `identities` when the server was last found to be a member. A late writer cannot make a server
+    /// that has left its cluster look like a member again, as it could with a flag.
+    member_as_of: AtomicU64,
     /// Whether a standby is promoted when the node is cut off.
     has_standby: AtomicU32,
     /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
@@ -54,7 +55,7 @@ pub struct ServingState {
     fenced_until: AtomicU64,
     /// The incarnation that the server has begun by a promotion since its start; 0 if none.
     pub incarnation: AtomicU64,
-    /// How often the server has become a member of another cluster since its start.
+    /// Grows when the server leaves its cluster or becomes a member of a restored one.
     identities: AtomicU64,
     /// The [`LogVersion`] that all members have; 0 before this node knows.
     version: AtomicU32,
@@ -151,17 +152,17 @@ pub fn is_serving() -> bool {
 
 /// Whether this node serves managed tables to clients. A joining node serves only the member that adds it.
 pub fn serves_clients() -> bool {
-    is_serving() && !is_joining() && !is_outside()
+    is_serving() && !is_joining() && is_known_member()
 }
 
-fn is_outside() -> bool {
-    serving_state().is_some_and(|state| state.is_outside.load(Ordering::Acquire) != 0)
+fn is_known_member() -> bool {
+    serving_state().is_none_or(|it| it.member_as_of.load(Ordering::Acquire) > identities_had())
 }
 
-/// Records whether this server is in no cluster.
-pub fn note_outside(is_outside: bool) {
+/// Records that this server had an identity after [`identities_had`] returned `count`.
+pub fn note_member(count: u64) {
     if let Some(state) = serving_state() {
-        state.is_outside.store(is_outside.into(), Ordering::Release);
+        state.member_as_of.fetch_max(count + 1, Ordering::AcqRel);
     }
 }
 
@@ -320,7 +321,7 @@ pub fn set(serving: Serving) {
     }
 }
 
-/// How often this server has left a cluster, or become a member of a restored one, since its start.
+/// A number that grows when this server leaves its cluster or becomes a member of a restored one.
 /// Raises nothing.
 pub fn identities_had() -> u64 {
     serving_state().map_or(0, |state| state.identities.load(Ordering::Acquire))
@@ -328,10 +329,10 @@ pub fn identities_had() -> u64 {
 
 /// Records that this server has left or changed its cluster, which invalidates the identity that processes cache.
 pub fn note_new_identity() {
-    unfence_clients();
     if let Some(state) = serving_state() {
         state.identities.fetch_add(1, Ordering::AcqRel);
     }
+    unfence_clients();
 }
 
 /// Stops serving managed tables because the server is shutting down.
@@ -342,7 +343,6 @@ pub fn end_to_serve() {
 /// This server has just become a member: what is decided from now on reaches
 /// it, and the schema of before comes from a member before it is active.
 pub fn begin_to_serve() {
-    note_outside(false);
     set(Serving::Yes);
 }
 

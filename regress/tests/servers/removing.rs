@@ -197,6 +197,9 @@ fn a_server_that_was_removed_while_it_ran_serves_no_clients() -> anyhow::Result<
     let insert = format!("INSERT INTO t VALUES ({id})");
     client.run(&format!("{insert}; INSERT INTO r VALUES (1)"))?;
     let leaf = client.value("SELECT tableoid::regclass FROM t")?;
+    // The metadata worker waits for this lock, so it hears of the removal late.
+    let holder = cluster.superuser(2)?;
+    holder.run("BEGIN; LOCK shardman.log_position IN EXCLUSIVE MODE")?;
     assert_eq!(remove(&cluster.superuser(1)?, "2, force => true")?.1, "");
     let check = |client: &Session| {
         let select = format!("SELECT * FROM t WHERE id = {id}");

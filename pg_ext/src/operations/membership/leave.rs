@@ -11,7 +11,7 @@ use crate::catalog::{ActingAs, note_changed_placement, ranges, registry};
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
 use crate::node::log_client::{self, ask_log, unexpected_answer};
-use crate::node::serving::note_outside;
+use crate::node::serving::note_new_identity;
 use crate::node::{credential, session_kind};
 
 /// Drops this server's identity and its copy of the metadata log. Refused as
@@ -29,7 +29,8 @@ pub fn leave_cluster() -> Result<(), Report> {
     let cluster_id = identity.cluster_id.clone();
     credential::forget()?;
     log_client::ask(&Request::Leave { cluster_id })?;
-    note_outside(true);
+    // The metadata worker does the same, but possibly only after the caller has reported the removal.
+    note_new_identity();
     Ok(())
 }
 

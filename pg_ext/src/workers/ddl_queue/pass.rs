@@ -40,9 +40,7 @@ pub struct Queue {
 impl Queue {
     /// Waits for new entries and applies them. Returns false if there is no log.
     pub fn pass(&mut self) -> Result<bool, Report> {
-        let identity = my_identity_if_any()?;
-        serving::note_outside(identity.is_none());
-        let Some(identity) = identity else {
+        let Some(identity) = my_identity_if_any()? else {
             // There is no cluster whose schema it could lack.
             serving::note_joining(false);
             serving::set(Serving::Yes);
