@@ -1,11 +1,13 @@
-//! What our plan nodes have in common: tables of callbacks, and the state that the executor makes.
+//! What our plan nodes have in common: tables of callbacks, paths, and the state that the executor makes.
 #![allow(unsafe_code)]
 
+use std::ptr::null_mut;
 use std::ffi::{CStr, c_int};
 
+use pg::nodes::make_node;
 use pg::compat::raw;
 use pgrx::pg_sys::{
-    self, CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, NodeTag,
+    self, CustomExecMethods, CustomPath, CustomPathMethods, CustomScan, CustomScanMethods, CustomScanState, NodeTag,
 };
 
 /// Returns the projection of the next row from `next` that passes the node's conditions. The call is unguarded, so
@@ -82,6 +84,34 @@ pub const fn exec_methods(name: &'static CStr, calls: Calls) -> Methods<CustomEx
         ShutdownCustomScan: None,
         ExplainCustomScan: Some(calls.explain),
     })
+}
+
+/// Replaces the paths of a relation with one of ours, which `complete` gives its costs and contents.
+///
+/// # Safety
+/// The pointers are the planner's, and `rel` has its final row estimate.
+pub unsafe fn set_only_path(
+    root: *mut pg_sys::PlannerInfo,
+    rel: *mut pg_sys::RelOptInfo,
+    methods: &'static Methods<CustomPathMethods>,
+    complete: impl FnOnce(&mut CustomPath),
+) {
+    // SAFETY: the planner's pointers outlive this call; the path is allocated here.
+    unsafe {
+        let custom: &mut CustomPath = &mut *make_node(NodeTag::T_CustomPath);
+        custom.path.pathtype = NodeTag::T_CustomScan;
+        custom.path.parent = rel;
+        custom.path.pathtarget = (*rel).reltarget;
+        // Within a LATERAL subquery, the outputs or another branch of a UNION ALL may need an outer row.
+        custom.path.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
+        custom.path.rows = (*rel).rows;
+        custom.flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;
+        custom.methods = &raw const methods.0;
+        complete(custom);
+        (*rel).pathlist = null_mut();
+        (*rel).partial_pathlist = null_mut();
+        pg_sys::add_path(rel, std::ptr::from_mut(custom).cast());
+    }
 }
 
 /// Allocates the zeroed executor state of a node.

@@ -27,21 +27,24 @@ pub fn own_function(name: &CStr, arguments: &[pg_sys::Oid]) -> Option<pg_sys::Oi
 ///
 /// # Safety
 /// `tree` is null or valid.
-pub unsafe fn calls_any(tree: *mut pg_sys::Node, mut is_one: fn(pg_sys::Oid) -> bool) -> bool {
-    // SAFETY: the context points to `is_one`, which outlives the walk.
-    unsafe {
-        walk_tree(tree, |node, _| {
-            let is_found =
-                pg_sys::check_functions_in_node(node, Some(check), (&raw mut is_one).cast());
-            if is_found { Step::Found } else { Step::Enter }
-        })
-    }
+pub unsafe fn calls_any(tree: *mut pg_sys::Node, is_one: fn(pg_sys::Oid) -> bool) -> bool {
+    // SAFETY: `tree` is null or valid, and the walk passes its nodes.
+    unsafe { walk_tree(tree, |node, _| Step::found_if(node_calls(node, &mut |it| is_one(it)))) }
+}
+
+/// Whether a node itself, apart from its arguments, calls a function for which `is_one` is true.
+///
+/// # Safety
+/// `node` is valid.
+pub unsafe fn node_calls(node: *mut pg_sys::Node, mut is_one: &mut dyn FnMut(pg_sys::Oid) -> bool) -> bool {
+    // SAFETY: the context points to `is_one`, which outlives the call.
+    unsafe { pg_sys::check_functions_in_node(node, Some(check), (&raw mut is_one).cast()) }
 }
 
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn check(function: pg_sys::Oid, is_one: *mut c_void) -> bool {
-    // SAFETY: `calls_any` has put this function into the context.
-    unsafe { (*is_one.cast::<fn(pg_sys::Oid) -> bool>())(function) }
+    // SAFETY: `node_calls` has put this closure into the context.
+    unsafe { (*is_one.cast::<&mut dyn FnMut(pg_sys::Oid) -> bool>())(function) }
 }
 
 /// Gives the calls of users' functions in an expression or a query all their arguments, as the planner does later.

@@ -5,8 +5,8 @@ use std::ffi::c_void;
 
 use pgrx::pg_sys::{self, Node, NodeTag};
 
+use crate::walk::{Step, any, walk_expression, walk_tree};
 use crate::lists::cells;
-use crate::walk::{Step, any, walk_expression};
 
 /// Makes the external parameter `$number` with a type, modifier and collation.
 pub fn parameter(
@@ -32,39 +32,26 @@ pub fn parameter(
 /// # Safety
 /// `query` is valid and analysed.
 pub unsafe fn mentions_of(query: *mut pg_sys::Query, number: i32) -> usize {
-    let mut mentions = Mentions { number, count: 0 };
-    // SAFETY: the counter comes back as the context.
-    unsafe { count_mentions(query.cast(), (&raw mut mentions).cast()) };
-    mentions.count
-}
-
-struct Mentions {
-    number: i32,
-    count: usize,
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn count_mentions(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags; `context` is the Mentions of the caller.
+    let mut count = 0;
+    // SAFETY: `query` is valid, and the walk passes its nodes.
     unsafe {
-        match (*node).type_ {
-            NodeTag::T_Param => {
-                let (parameter, mentions) =
-                    (&*node.cast::<pg_sys::Param>(), &mut *context.cast::<Mentions>());
-                let is_meant = parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN
-                    && parameter.paramid == mentions.number;
-                mentions.count += usize::from(is_meant);
-                false
-            }
-            NodeTag::T_Query => {
-                pg_sys::query_tree_walker(node.cast(), Some(count_mentions), context, 0)
-            }
-            _ => pg_sys::expression_tree_walker(node, Some(count_mentions), context),
-        }
+        walk_tree(query.cast(), |node, _| {
+            count += usize::from(is_parameter(node, number));
+            Step::Enter
+        });
     }
+    count
+}
+
+
+/// Whether a node is `$number`.
+///
+/// # Safety
+/// `node` is valid.
+pub unsafe fn is_parameter(node: *mut Node, number: i32) -> bool {
+    let is_meant = |it: &pg_sys::Param| it.paramkind == pg_sys::ParamKind::PARAM_EXTERN && it.paramid == number;
+    // SAFETY: the cast follows the tag.
+    unsafe { (*node).type_ == NodeTag::T_Param && is_meant(&*node.cast()) }
 }
 
 /// The type of an expression: OID, modifier and collation.
@@ -110,19 +97,9 @@ pub unsafe fn read_as_base_type(node: *mut Node) -> Option<*mut Node> {
 /// # Safety
 /// `node` is a valid expression of an analysed query.
 pub unsafe fn depends_on_rows(node: *mut Node) -> bool {
-    // SAFETY: `node` is valid, and the walker needs no context.
-    unsafe { visit(node, std::ptr::null_mut()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
+    // SAFETY: `node` is valid; casts follow the tag.
     unsafe {
-        match (*node).type_ {
-            NodeTag::T_Const => false,
+        walk_expression(node, |node, tag| Step::found_if(match tag {
             NodeTag::T_Param => {
                 (*node.cast::<pg_sys::Param>()).paramkind != pg_sys::ParamKind::PARAM_EXTERN
             }
@@ -135,14 +112,15 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
             | NodeTag::T_SetToDefault
             | NodeTag::T_CaseTestExpr
             | NodeTag::T_Query => true,
-            NodeTag::T_FuncExpr if (*node.cast::<pg_sys::FuncExpr>()).funcretset => true,
-            NodeTag::T_OpExpr if (*node.cast::<pg_sys::OpExpr>()).opretset => true,
+            NodeTag::T_FuncExpr => (*node.cast::<pg_sys::FuncExpr>()).funcretset,
+            NodeTag::T_OpExpr => (*node.cast::<pg_sys::OpExpr>()).opretset,
             // A CASE's own test is computed with it.
-            NodeTag::T_CaseExpr if !(*node.cast::<pg_sys::CaseExpr>()).arg.is_null() => true,
-            _ => pg_sys::expression_tree_walker(node, Some(visit), context),
-        }
+            NodeTag::T_CaseExpr => !(*node.cast::<pg_sys::CaseExpr>()).arg.is_null(),
+            _ => false,
+        }))
     }
 }
+
 
 /// Whether an expression takes a value from a CASE or a cast of an array around it.
 ///

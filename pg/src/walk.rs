@@ -15,6 +15,13 @@ pub enum Step {
     Found,
 }
 
+impl Step {
+    /// Ends the walk if `is_found`, and otherwise goes on to the node's children.
+    pub fn found_if(is_found: bool) -> Step {
+        if is_found { Step::Found } else { Step::Enter }
+    }
+}
+
 struct Walk<'a> {
     visit: &'a mut dyn FnMut(*mut Node, NodeTag) -> Step,
     enters_queries: bool,
@@ -46,9 +53,25 @@ pub unsafe fn walk_tree(
     unsafe { step(node, &mut Walk { visit: &mut visit, enters_queries: true }) }
 }
 
+/// Visits a query and all queries within it, outer ones first.
+///
+/// # Safety
+/// `query` is valid, and `visit` leaves it so.
+#[allow(unsafe_code)]
+pub unsafe fn for_each_query(query: *mut pg_sys::Query, mut visit: impl FnMut(*mut pg_sys::Query)) {
+    let visit = |node: *mut Node, tag| {
+        if tag == NodeTag::T_Query {
+            visit(node.cast());
+        }
+        Step::Enter
+    };
+    // SAFETY: `query` is valid.
+    unsafe { walk_tree(query.cast(), visit) };
+}
+
 /// A visitor that finds any node of one kind.
 pub fn any(wanted: NodeTag) -> impl Fn(*mut Node, NodeTag) -> Step {
-    move |_, tag| if tag == wanted { Step::Found } else { Step::Enter }
+    move |_, tag| Step::found_if(tag == wanted)
 }
 
 #[allow(unsafe_code)]

@@ -5,6 +5,7 @@
 
 use std::ffi::c_void;
 
+use pg::walk::{Step, walk_expression};
 use pg::length_checks::{has_length_check, is_length_check};
 use pgrx::pg_sys::CoercionForm::{
     COERCE_EXPLICIT_CALL, COERCE_EXPLICIT_CAST, COERCE_IMPLICIT_CAST,
@@ -19,20 +20,18 @@ use crate::types::base_type;
 /// `expression` is the caller's own copy.
 #[allow(unsafe_code)]
 pub unsafe fn show_casts(expression: *mut Node) {
-    // SAFETY: the walker gets the top of the expression as its context.
-    unsafe { show(expression, expression.cast()) };
+    // SAFETY: `expression` is the caller's own copy.
+    unsafe { walk_expression(expression, |node, _| show(node, expression)) };
 }
 
 #[allow(unsafe_code)]
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn show(node: *mut Node, top: *mut c_void) -> bool {
-    // SAFETY: the walker passes null or a node of that copy; casts follow the tags.
+unsafe fn show(node: *mut Node, top: *mut Node) -> Step {
+    // SAFETY: `node` is part of the caller's own copy; casts follow the tags.
     unsafe {
         // The operand of a simple CASE and the element of an array are not printed at all.
-        if node.is_null()
-            || pgrx::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr)
+        if pgrx::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr)
         {
-            return false;
+            return Step::Skip;
         }
         let show_as = |form: &mut pg_sys::CoercionForm::Type, shown| {
             if *form == COERCE_IMPLICIT_CAST {
@@ -41,7 +40,7 @@ unsafe extern "C-unwind" fn show(node: *mut Node, top: *mut c_void) -> bool {
         };
         match (*node).type_ {
             // A length check at the top is that of an assignment, which the other node repeats.
-            NodeTag::T_FuncExpr if is_length_check(node) && node == top.cast() => {}
+            NodeTag::T_FuncExpr if is_length_check(node) && node == top => {}
             NodeTag::T_FuncExpr => {
                 let shown =
                     if is_length_check(node) { COERCE_EXPLICIT_CALL } else { COERCE_EXPLICIT_CAST };
@@ -74,6 +73,6 @@ unsafe extern "C-unwind" fn show(node: *mut Node, top: *mut c_void) -> bool {
             }
             _ => {}
         }
-        pg_sys::expression_tree_walker(node, Some(show), top)
+        Step::Enter
     }
 }

@@ -9,6 +9,7 @@
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::compat;
 use pg::lists::{cells, ints, oids};
 use pg::nodes::{has_placeholder, make_node};
@@ -199,10 +200,8 @@ impl Printer<'_> {
     unsafe fn expression(&mut self, expression: *mut Node) -> Result<Vec<u8>, NotShippable> {
         // SAFETY: `expression` is a valid expression of the plan; a copy is changed and printed.
         unsafe {
-            let mut numbering = Numbering { target: self.target, has_unsupported_column: false };
             let copy: *mut Node = pg_sys::copyObjectImpl(expression.cast()).cast();
-            renumber(copy, (&raw mut numbering).cast());
-            if numbering.has_unsupported_column {
+if walk_expression(copy, |node, tag| renumber(node, tag, self.target)) {
                 return Err(NotShippable { reason: "it refers to a whole row or a system column" });
             }
             // A value of the user's type has the column's type on the remote side, too.
@@ -226,34 +225,22 @@ impl Printer<'_> {
     }
 }
 
-struct Numbering {
-    target: i32,
-    has_unsupported_column: bool,
-}
 
-/// Gives Vars the numbers of the two entries, in place.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn renumber(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
+/// Gives a Var the number of one of the two entries, in place. Finds a Var that is not a column of theirs.
+unsafe fn renumber(node: *mut Node, tag: NodeTag, target: i32) -> Step {
+    if tag != NodeTag::T_Var {
+        return Step::Enter;
     }
-    // SAFETY: a copy of our own; the cast follows the tag; `context` is a Numbering.
-    unsafe {
-        if (*node).type_ == NodeTag::T_Var {
-            let variable = &mut *node.cast::<pg_sys::Var>();
-            let numbering = &mut *context.cast::<Numbering>();
-            variable.varno = match variable.varno {
-                number if number == numbering.target => 1,
-                pg_sys::INNER_VAR => 2,
-                _ => 0,
-            };
-            numbering.has_unsupported_column |= variable.varattno <= 0 || variable.varno == 0;
-            variable.varnosyn = 0;
-            variable.varattnosyn = 0;
-            return false;
-        }
-        pg_sys::expression_tree_walker(node, Some(renumber), context)
-    }
+    // SAFETY: the node is part of a copy of our own; the cast follows the tag.
+    let variable = unsafe { &mut *node.cast::<pg_sys::Var>() };
+    variable.varno = match variable.varno {
+        number if number == target => 1,
+        pg_sys::INNER_VAR => 2,
+        _ => return Step::Found,
+    };
+    variable.varnosyn = 0;
+    variable.varattnosyn = 0;
+    Step::found_if(variable.varattno <= 0)
 }
 
 /// Copies an expression with everything that is the same for all rows taken out.

@@ -8,6 +8,7 @@
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
 use pg::nodes::make_node;
@@ -91,7 +92,7 @@ impl<'a> Printer<'a> {
         // SAFETY: `expression` is a valid expression over the printer's relations; a copy is renumbered and printed.
         unsafe {
             let copy = self.parameters.number(pg_sys::copyObjectImpl(expression.cast()).cast());
-            renumber(copy, (&raw mut self.relations).cast());
+            walk_expression(copy, |node, tag| renumber(node, tag, &self.relations));
             show_casts(copy);
             let text = pg_sys::deparse_expression(copy, self.context, self.has_aliases, false);
             bytes_of(text)
@@ -293,32 +294,24 @@ unsafe fn entry(
     }
 }
 
-/// Gives Vars the numbers of the printer's relations, in place.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn renumber(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
+/// Gives a Var the number of its relation among the printer's, in place.
+unsafe fn renumber(node: *mut Node, tag: NodeTag, relations: &[Named]) -> Step {
+    if tag != NodeTag::T_Var {
+        return Step::Enter;
     }
-    // SAFETY: a copy that the printer owns; casts follow the tag; `context` is
-    // the printer's list of relations.
-    unsafe {
-        if (*node).type_ == NodeTag::T_Var {
-            let variable = &mut *node.cast::<pg_sys::Var>();
-            let relations = &*context.cast::<Vec<Named>>();
-            if variable.varlevelsup == 0
-                && let Some(at) = relations.iter().position(|r| r.index as i32 == variable.varno)
-            {
-                variable.varno = at as i32 + 1;
-                variable.varnosyn = 0;
-                variable.varattnosyn = 0;
-                if i32::from(variable.varattno) == pg_sys::SelfItemPointerAttributeNumber {
-                    variable.varattno = relations[at].natts + 1;
-                }
-            }
-            return false;
+    // SAFETY: the node is part of a copy that the printer owns; the cast follows the tag.
+    let variable = unsafe { &mut *node.cast::<pg_sys::Var>() };
+    if variable.varlevelsup == 0
+        && let Some(at) = relations.iter().position(|r| r.index as i32 == variable.varno)
+    {
+        variable.varno = at as i32 + 1;
+        variable.varnosyn = 0;
+        variable.varattnosyn = 0;
+        if i32::from(variable.varattno) == pg_sys::SelfItemPointerAttributeNumber {
+            variable.varattno = relations[at].natts + 1;
         }
-        pg_sys::expression_tree_walker(node, Some(renumber), context)
     }
+    Step::Skip
 }
 
 /// Converts a list of expressions to the conditions that [`Printer`] takes.

@@ -4,6 +4,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::walk::{for_each_query};
 use pg::length_checks::has_length_check;
 use pg::lists::{cells, entry_at};
 use pg::strings::bytes_of;
@@ -24,7 +25,7 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
     unsafe {
         // The body of a function would be printed as `RETURN x`, which is no statement.
         (*query).isReturn = false;
-        adapt_outputs(query.cast(), null_mut());
+        for_each_query(query, |query| adapt_outputs(query));
         order_assignments(query.cast());
         if sorts_by_hidden_column(query) {
             qualify(query);
@@ -38,17 +39,9 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
 
 /// Folds constant sort and grouping keys, since `ORDER BY (- 6)` would mean an output. Also removes the domain from
 /// values that were read first: the other node may lack it, or would check them again.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
+unsafe fn adapt_outputs(query: *mut Query) {
     // SAFETY: the cast follows the tag; the query is the caller's own copy.
     unsafe {
-        if (*node).type_ != NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(adapt_outputs), context);
-        }
-        let query: *mut Query = node.cast();
         for entry in cells::<TargetEntry>((*query).targetList) {
             // The parser makes a value one of a domain with another node, CoerceToDomain.
             let relabelled = (*entry).expr.cast::<pg_sys::RelabelType>();
@@ -71,7 +64,6 @@ unsafe extern "C-unwind" fn adapt_outputs(node: *mut Node, context: *mut c_void)
                 }
             }
         }
-        pg_sys::query_tree_walker(query, Some(adapt_outputs), context, 0)
     }
 }
 

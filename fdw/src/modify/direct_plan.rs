@@ -8,6 +8,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::attributes::attributes;
 use pg::compat::{self, Clause, Clauses};
 use pg::functions::calls_any;
@@ -248,20 +249,16 @@ unsafe fn is_constant_here(expression: *mut Node) -> bool {
         !pg_sys::contain_var_clause(expression)
             && !pg_sys::contain_volatile_functions(expression)
             && !pg_sys::contain_subplans(expression)
-            && !has_more_to_run(expression, null_mut())
+            && !has_more_to_run(expression)
     }
 }
 
 /// Whether an expression has a parameter that a sub-select sets for each row, or calls a user's function, which should
 /// not run if no row qualifies.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn has_more_to_run(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
+unsafe fn has_more_to_run(expression: *mut Node) -> bool {
     // SAFETY: the cast follows the tag; the walker passes valid nodes.
     unsafe {
-        let stops = match (*node).type_ {
+        walk_expression(expression, |node, tag| Step::found_if(match tag {
             NodeTag::T_Param => {
                 let kind = (*node.cast::<pg_sys::Param>()).paramkind;
                 kind == pg_sys::ParamKind::PARAM_MULTIEXPR
@@ -270,11 +267,7 @@ unsafe extern "C-unwind" fn has_more_to_run(node: *mut Node, context: *mut c_voi
             NodeTag::T_OpExpr => !is_builtin((*node.cast::<pg_sys::OpExpr>()).opno),
             NodeTag::T_CoerceToDomain => true,
             _ => false,
-        };
-        if stops {
-            return true;
-        }
-        pg_sys::expression_tree_walker(node, Some(has_more_to_run), context)
+        }))
     }
 }
 

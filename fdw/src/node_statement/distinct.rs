@@ -5,6 +5,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::compat::Clauses;
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, Query, TargetEntry};
@@ -25,8 +26,8 @@ pub unsafe fn return_once(outer: *mut Query, fragment: *mut Query) {
     unsafe {
         if Clauses::of_query(&*outer).is_grouped()
             && !pg_sys::contain_volatile_functions(outer.cast())
-            && !counts_rows((*outer).targetList.cast(), null_mut())
-            && !counts_rows((*outer).havingQual, null_mut())
+            && !counts_rows((*outer).targetList.cast())
+            && !counts_rows((*outer).havingQual)
         {
             return_each_once(fragment);
         }
@@ -54,21 +55,16 @@ pub unsafe fn return_each_once(select: *mut Query) {
     }
 }
 
-/// Whether an aggregate gives another result if equal rows come once.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn counts_rows(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
+/// Whether an expression has an aggregate that gives another result if equal rows come once.
+unsafe fn counts_rows(expression: *mut Node) -> bool {
+    // SAFETY: `expression` is null or valid; the cast follows the tag.
     unsafe {
-        if (*node).type_ == NodeTag::T_Aggref {
-            let call = &*node.cast::<Aggref>();
-            return call.agglevelsup == 0
-                && call.aggdistinct.is_null()
-                && !is_extreme(call.aggfnoid);
-        }
-        pg_sys::expression_tree_walker(node, Some(counts_rows), context)
+        let counts = |call: &Aggref| call.agglevelsup == 0 && call.aggdistinct.is_null() && !is_extreme(call.aggfnoid);
+        walk_expression(expression, |node, tag| match tag {
+            NodeTag::T_Aggref if counts(&*node.cast()) => Step::Found,
+            NodeTag::T_Aggref => Step::Skip,
+            _ => Step::Enter,
+        })
     }
 }
 

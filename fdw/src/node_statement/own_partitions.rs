@@ -6,6 +6,7 @@
 
 use std::ffi::c_void;
 
+use pg::walk::{for_each_query};
 use pg::lists::cells;
 use pg::nodes::has_parameter;
 use pg::{Error, callback, compat};
@@ -133,21 +134,8 @@ unsafe extern "C-unwind" fn exclude_remote_partition(
 /// # Safety
 /// `query` is valid, analysed and not yet rewritten; it came from another node.
 pub unsafe fn trust(query: *mut Query) {
-    // SAFETY: `query` is valid, analysed and not yet rewritten; it came from another node; the walker needs no context.
-    unsafe { visit(query.cast(), std::ptr::null_mut()) };
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
-    unsafe {
-        if (*node).type_ != NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(visit), context);
-        }
-        let query: *mut Query = node.cast();
+    // SAFETY: `query` is valid, and a range table holds RangeTblEntry nodes.
+    unsafe { for_each_query(query, |query| {
         for entry in cells::<pg_sys::RangeTblEntry>((*query).rtable) {
             if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
                 && let Some(permissions) = compat::permissions(query, entry).as_mut()
@@ -157,6 +145,6 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                 permissions.checkAsUser = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
             }
         }
-        pg_sys::query_tree_walker(query, Some(visit), context, 0)
-    }
+}); }
 }
+

@@ -18,7 +18,7 @@ use super::lift::shown;
 use super::private::Fragment;
 use super::states::stop_before_final_functions;
 use super::tables::partitions;
-use crate::custom_scan::Methods;
+use crate::custom_scan::{Methods, set_only_path};
 
 /// What it costs to have a node begin, in PostgreSQL's units: as much as to read some pages.
 const REQUEST_COST: f64 = 10.0;
@@ -56,24 +56,13 @@ pub unsafe fn replace_paths(
             if fragment.key.is_empty() { 1.0 } else { here.map_or(1.0, |path| parts(path)) };
         let rows = here.map_or(0.0, |path| (*path).rows / split);
         let is_one = fragment.returns_one_row(entry);
-        let path: *mut CustomPath = make_node(NodeTag::T_CustomPath);
-        let top = &mut (*path).path;
-        top.pathtype = NodeTag::T_CustomScan;
-        top.parent = rel;
-        top.pathtarget = (*rel).reltarget;
-        // A branch of a LATERAL UNION ALL needs what its siblings need.
-        top.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
-        let share = if fragment.key.is_empty() { share } else { 1.0 };
-        top.rows = if is_one { all.min(3.0) } else { pg_sys::clamp_row_est(rows * share) };
-        let transfer = TRANSFER * pg_sys::cpu_tuple_cost * (top.rows - rows).max(0.0);
+                let share = if fragment.key.is_empty() { share } else { 1.0 };
+        (*rel).rows = if is_one { all.min(3.0) } else { pg_sys::clamp_row_est(rows * share) };
+        let transfer = TRANSFER * pg_sys::cpu_tuple_cost * ((*rel).rows - rows).max(0.0);
         // All nodes work at the same time.
         let (startup, total) = here
             .map_or((0.0, 0.0), |path| ((*path).startup_cost / split, (*path).total_cost / split));
-        top.startup_cost = startup + REQUEST_COST;
-        top.total_cost = total + REQUEST_COST + transfer;
-        (*path).flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;
-        (*path).methods = &raw const PATH_METHODS.0;
-        (*path).custom_private = (*entry).functions;
+        set_only_path(root, rel, &PATH_METHODS, |custom| { custom.path.startup_cost = startup + REQUEST_COST; custom.path.total_cost = total + REQUEST_COST + transfer; custom.custom_private = (*entry).functions;
         // A share that depends on sources is planned when their values are known.
         if let Some(here) = here.filter(|_| fragment.here.is_null()) {
             // With all columns, read or not, so that rows of all nodes are alike.
@@ -81,12 +70,9 @@ pub unsafe fn replace_paths(
             *whole = std::ptr::read(here.cast::<SubqueryScanPath>());
             let columns = columns((*rel).relid as i32, entry);
             (*whole).path.pathtarget = pg_sys::make_pathtarget_from_tlist(columns);
-            (*path).custom_paths = pg_sys::lappend(null_mut(), whole.cast());
+            custom.custom_paths = pg_sys::lappend(null_mut(), whole.cast());
         }
-        (*rel).rows = top.rows;
-        (*rel).pathlist = null_mut();
-        (*rel).partial_pathlist = null_mut();
-        pg_sys::add_path(rel, path.cast());
+        });
         Ok(())
     }
 }

@@ -9,8 +9,9 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use cluster::NodeId;
+use pg::walk::{Step, walk_tree};
 use pg::lists::{cells, list_of};
-use pg::nodes::{parameter, type_of};
+use pg::nodes::{is_parameter, parameter, type_of};
 use pgrx::pg_sys::{self, ArrayExpr, Node, NodeTag, Query, ScalarArrayOpExpr};
 
 use crate::deparse::typed;
@@ -52,9 +53,7 @@ impl Spread {
             });
             let open: *mut ArrayExpr = pg_sys::copyObjectImpl(array.cast()).cast();
             (*open).elements = list_of(numbered);
-            let mut place = Place { number: list as i32 + 1, array: open.cast(), is_found: false };
-            put_in(sent.cast(), (&raw mut place).cast());
-            if !place.is_found {
+            if !replace_list(sent.cast(), list as i32 + 1, open.cast()) {
                 return None;
             }
             values[list] = elements[0];
@@ -91,40 +90,21 @@ impl Spread {
     }
 }
 
-/// Where an array goes.
-struct Place {
-    number: i32,
-    array: *mut Node,
-    is_found: bool,
-}
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn put_in(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags; `context` is the Place of the caller; the tree is its own copy.
+/// Puts `array` in place of the parameter of `ANY ($number)`. Returns whether there was one.
+unsafe fn replace_list(tree: *mut Node, number: i32, array: *mut Node) -> bool {
+    // SAFETY: casts follow the tags; the tree is the caller's own copy.
     unsafe {
-        if (*node).type_ == NodeTag::T_Query {
-            return pg_sys::query_tree_walker(node.cast(), Some(put_in), context, 0);
-        }
-        let any: *mut ScalarArrayOpExpr = node.cast();
-        if (*node).type_ == NodeTag::T_ScalarArrayOpExpr {
-            let mut sides = cells::<Node>((*any).args);
-            let (column, list) =
-                (sides.next().unwrap_or(null_mut()), sides.next().unwrap_or(null_mut()));
-            let place = &mut *context.cast::<Place>();
-            let list: *mut pg_sys::Param = list.cast();
-            if !list.is_null()
-                && (*list).xpr.type_ == NodeTag::T_Param
-                && (*list).paramkind == pg_sys::ParamKind::PARAM_EXTERN
-                && (*list).paramid == place.number
+        walk_tree(tree, |node, tag| {
+            if tag == NodeTag::T_ScalarArrayOpExpr
+                && let any = &mut *node.cast::<ScalarArrayOpExpr>()
+                && let [column, list] = cells::<Node>(any.args).collect::<Vec<_>>()[..]
+                && is_parameter(list, number)
             {
-                (*any).args = list_of([column, place.array]);
-                place.is_found = true;
-                return true;
+                any.args = list_of([column, array]);
+                return Step::Found;
             }
-        }
-        pg_sys::expression_tree_walker(node, Some(put_in), context)
+            Step::Enter
+        })
     }
 }

@@ -7,6 +7,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_tree};
 use pg::compat;
 use pg::lists::{cells, entry_at, int_list, ints};
 use pgrx::pg_sys::{self, AttrMap, CmdType, List, Node, NodeTag, Query, TargetEntry};
@@ -112,30 +113,26 @@ unsafe fn renumber_in_joins(query: *mut Query, item: *mut Node, index: i32, map:
 /// # Safety
 /// `query` is valid.
 pub unsafe fn takes_whole_rows(query: *mut Query) -> bool {
-    // SAFETY: `query` is valid; the walker needs no context.
-    unsafe { visit(query.cast(), null_mut()) }
+    // SAFETY: `query` is valid.
+    unsafe { has_whole_row(query.cast()) }
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
+unsafe fn has_whole_row(tree: *mut Node) -> bool {
+    // SAFETY: `tree` is null or valid; casts follow the tag.
     unsafe {
-        match (*node).type_ {
-            NodeTag::T_Var => ColumnRef::of(node).is_some_and(ColumnRef::is_whole_row),
-            NodeTag::T_Query => pg_sys::query_tree_walker(node.cast(), Some(visit), context, 0),
+        walk_tree(tree, |node, tag| match tag {
+            NodeTag::T_Var if ColumnRef::of(node).is_some_and(ColumnRef::is_whole_row) => Step::Found,
             // Skip the target list of EXCLUDED, which always includes the whole row.
             NodeTag::T_OnConflictExpr => {
                 let conflict = &*node.cast::<pg_sys::OnConflictExpr>();
-                visit(conflict.arbiterElems.cast(), context)
-                    || visit(conflict.arbiterWhere, context)
-                    || visit(conflict.onConflictSet.cast(), context)
-                    || visit(conflict.onConflictWhere, context)
+                let is_found = has_whole_row(conflict.arbiterElems.cast())
+                    || has_whole_row(conflict.arbiterWhere)
+                    || has_whole_row(conflict.onConflictSet.cast())
+                    || has_whole_row(conflict.onConflictWhere);
+                if is_found { Step::Found } else { Step::Skip }
             }
-            _ => pg_sys::expression_tree_walker(node, Some(visit), context),
-        }
+            _ => Step::Enter,
+        })
     }
 }
 

@@ -5,6 +5,7 @@
 use std::ffi::{CStr, c_void};
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::compat::Clauses;
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag};
@@ -44,26 +45,21 @@ pub unsafe fn picking_once(levels: &Levels, sharded: &[usize]) -> Vec<usize> {
 /// `query` is valid and analysed.
 #[allow(unsafe_code)]
 pub unsafe fn aggregates_by_order(query: &pg_sys::Query) -> bool {
-    // SAFETY: the expressions of a query are valid, and the walker needs no context.
-    unsafe {
-        depends_on_order(query.targetList.cast(), null_mut())
-            || depends_on_order(query.havingQual, null_mut())
-    }
+    // SAFETY: the expressions of a query are valid, and the cast follows the tag.
+    [query.targetList.cast(), query.havingQual].into_iter().any(|expression| unsafe {
+        walk_expression(expression, |node, tag| match tag {
+            NodeTag::T_Aggref if depends_on_order(&*node.cast()) => Step::Found,
+            NodeTag::T_Aggref => Step::Skip,
+            _ => Step::Enter,
+        })
+    })
 }
 
-/// A walker that finds an aggregate whose result may depend on the order of its input.
+/// Whether the result of an aggregate may depend on the order of its input.
 #[allow(unsafe_code)]
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn depends_on_order(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: the cast follows the tag, and the name of an existing function is a C string.
+unsafe fn depends_on_order(call: &Aggref) -> bool {
+    // SAFETY: the call's arguments are TargetEntries, and the name of an existing function is a C string.
     unsafe {
-        if (*node).type_ != NodeTag::T_Aggref {
-            return pg_sys::expression_tree_walker(node, Some(depends_on_order), context);
-        }
-        let call = &*node.cast::<Aggref>();
         let is_unordered = is_builtin(call.aggfnoid)
             && UNORDERED.contains(&CStr::from_ptr(pg_sys::get_func_name(call.aggfnoid)));
         let is_settled = |argument: *mut pg_sys::TargetEntry| {

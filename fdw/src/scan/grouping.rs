@@ -13,6 +13,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Node, NodeTag};
@@ -186,8 +187,7 @@ impl Grouping {
     ) -> Result<(), NotShippable> {
         // SAFETY: `expression` is valid, and the walker collects only Aggrefs in `found.calls`.
         unsafe {
-            let mut found = Parts::of(self.target_list);
-            parts(expression, (&raw mut found).cast());
+            let found = parts(expression, self.target_list);
             if found.has_grouping {
                 return not_shippable("GROUPING() is computed where the groups are made here");
             }
@@ -215,16 +215,12 @@ impl Grouping {
 }
 
 unsafe fn has_foreign_vars(expression: *mut Node, grouped: *mut pg_sys::List) -> bool {
-    let mut found = Parts::of(grouped);
-    // SAFETY: a valid expression and the walker's own context.
-    unsafe { parts(expression, (&raw mut found).cast()) };
-    found.has_var
+    // SAFETY: `expression` is valid, and `grouped` holds TargetEntries.
+    unsafe { parts(expression, grouped) }.has_var
 }
 
 /// What an expression over groups consists of.
 struct Parts {
-    /// TargetEntries whose expressions are taken whole.
-    grouped: *mut pg_sys::List,
     /// Aggrefs.
     calls: *mut pg_sys::List,
     /// Whether there is a column outside the grouped expressions and the aggregates.
@@ -233,36 +229,22 @@ struct Parts {
     has_grouping: bool,
 }
 
-impl Parts {
-    fn of(grouped: *mut pg_sys::List) -> Parts {
-        Parts { grouped, calls: null_mut(), has_var: false, has_grouping: false }
-    }
-}
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn parts(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: `context` is a Parts of this module; casts follow the tag.
+/// Takes an expression apart. Those of the TargetEntries `grouped` are taken whole.
+unsafe fn parts(expression: *mut Node, grouped: *mut pg_sys::List) -> Parts {
+    let mut found = Parts { calls: null_mut(), has_var: false, has_grouping: false };
+    // SAFETY: `expression` is valid, and `grouped` holds TargetEntries.
     unsafe {
-        let found = &mut *context.cast::<Parts>();
-        match (*node).type_ {
-            NodeTag::T_Aggref => {
-                found.calls = pg_sys::lappend(found.calls, node.cast());
-                return false;
+        walk_expression(expression, |node, tag| {
+            match tag {
+                NodeTag::T_Aggref => found.calls = pg_sys::lappend(found.calls, node.cast()),
+                NodeTag::T_GroupingFunc => found.has_grouping = true,
+                _ if !pg_sys::tlist_member(node.cast(), grouped).is_null() => {}
+                NodeTag::T_Var | NodeTag::T_PlaceHolderVar => found.has_var = true,
+                _ => return Step::Enter,
             }
-            NodeTag::T_GroupingFunc => {
-                found.has_grouping = true;
-                return true;
-            }
-            _ if !pg_sys::tlist_member(node.cast(), found.grouped).is_null() => return false,
-            NodeTag::T_Var | NodeTag::T_PlaceHolderVar => {
-                found.has_var = true;
-                return true;
-            }
-            _ => {}
-        }
-        pg_sys::expression_tree_walker(node, Some(parts), context)
+            if found.has_var || found.has_grouping { Step::Found } else { Step::Skip }
+        });
     }
+    found
 }

@@ -11,6 +11,7 @@
 use std::cell::Cell;
 use std::ffi::c_void;
 
+use pg::walk::{Step, walk_tree};
 use pg::callback;
 use pg::lists::cells;
 use pgrx::pg_sys::{self, LockClauseStrength, Node, NodeTag, RowMarkType};
@@ -31,8 +32,8 @@ thread_local! {
 /// `query` is valid.
 pub unsafe fn choose_row_locks(query: *mut pg_sys::Query, cursor_options: i32) -> bool {
     let mut found = Found { locks: false, leaves_rows_out: is_for_cursor(cursor_options) };
-    // SAFETY: `query` is valid, and the walker's context is a `Found`.
-    unsafe { find_row_locks(query.cast(), (&raw mut found).cast()) };
+    // SAFETY: `query` is valid.
+    unsafe { walk_tree(query.cast(), |node, tag| find_row_locks(node, tag, &mut found)) };
     // SAFETY: `query` is valid. A function on any level of the statement may change rows that are still to come.
     let calls_volatile = || unsafe { pg_sys::contain_volatile_functions(query.cast()) };
     LOCKS_LATE.replace(found.locks && (found.leaves_rows_out || calls_volatile()))
@@ -56,25 +57,21 @@ struct Found {
     leaves_rows_out: bool,
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn find_row_locks(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; `context` is a Found.
+unsafe fn find_row_locks(node: *mut Node, tag: NodeTag, found: &mut Found) -> Step {
+    // SAFETY: casts follow the tag.
     unsafe {
         // The planner may put the query of such a function, with its locks and its LIMIT, in place of the call.
-        if (*node).type_ == NodeTag::T_FuncExpr
+        if tag == NodeTag::T_FuncExpr
             && let call = &*node.cast::<pg_sys::FuncExpr>()
             && call.funcretset
             && !is_builtin(call.funcid)
         {
-            *context.cast() = Found { locks: true, leaves_rows_out: true };
+            *found = Found { locks: true, leaves_rows_out: true };
         }
-        if (*node).type_ != NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(find_row_locks), context);
+        if tag != NodeTag::T_Query {
+            return Step::Enter;
         }
-        let (query, found) = (&*node.cast::<pg_sys::Query>(), &mut *context.cast::<Found>());
+        let query = &*node.cast::<pg_sys::Query>();
         found.locks |= !query.rowMarks.is_null();
         let is_one_relation = query.jointree.as_ref().is_none_or(|from| {
             let mut items = cells::<Node>(from.fromlist);
@@ -84,7 +81,7 @@ unsafe extern "C-unwind" fn find_row_locks(node: *mut Node, context: *mut c_void
         found.leaves_rows_out |= !query.limitCount.is_null()
             || !query.limitOffset.is_null()
             || (!query.rowMarks.is_null() && (query.hasSubLinks || !is_one_relation));
-        pg_sys::query_tree_walker(node.cast(), Some(find_row_locks), context, 0)
+        Step::Enter
     }
 }
 

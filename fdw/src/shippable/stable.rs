@@ -5,6 +5,7 @@
 use std::ffi::{CStr, c_void};
 use std::ptr::null_mut;
 
+use pg::functions::node_calls;
 use pg::functions::calls_any;
 use pg::lists::cells;
 use pg::plan_dependencies;
@@ -138,14 +139,13 @@ const FOLLOW_NUMBER_PATTERN: &[u32] = &[
 /// # Safety
 /// `node` is a valid expression.
 pub unsafe fn is_same_everywhere(node: *mut Node) -> bool {
-    // SAFETY: `node` is a valid expression; the node itself comes back as the context.
-    unsafe { !pg_sys::check_functions_in_node(node, Some(differs), node.cast()) }
+    // SAFETY: `node` is a valid expression.
+    unsafe { !node_calls(node, &mut |function| differs(function, node)) }
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool {
+unsafe fn differs(function: Oid, node: *mut Node) -> bool {
     let number = function.to_u32();
-    // SAFETY: guarded lookups; `context` is the node that calls it.
+    // SAFETY: guarded lookups; `node` is a valid call of `function`.
     unsafe {
         if pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_IMMUTABLE
             && !is_wrongly_immutable(function)
@@ -155,7 +155,7 @@ unsafe extern "C-unwind" fn differs(function: Oid, context: *mut c_void) -> bool
         if FOLLOW_SETTINGS.contains(&number) {
             return false;
         }
-        let arguments = arguments(context.cast());
+        let arguments = arguments(node);
         if PRINT.contains(&number) {
             return cells::<Node>(arguments).any(|it| prints_names(it) || has_cast_to_json(it));
         }

@@ -3,6 +3,7 @@
 use std::ffi::c_void;
 
 use fdw::router::{Levels, misprinted_name};
+use pg::walk::{Step, walk_tree};
 use pg::lists::cells;
 use pg::relation::printed_name;
 use pg::strings::text_of;
@@ -135,8 +136,8 @@ pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut Node>, Report> {
 #[allow(unsafe_code)]
 pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
     let mut of_names: Option<&'static str> = None;
-    // SAFETY: the expression is valid, and the walker gets `of_names` back as its context.
-    if unsafe { !is_misprinted(expression, (&raw mut of_names).cast()) } {
+    // SAFETY: the expression is valid, and the walk passes its nodes.
+    if unsafe { !walk_tree(expression, |node, _| Step::found_if(is_misprinted(node, &mut of_names))) } {
         return Ok(());
     }
     if let Some(reason) = of_names {
@@ -153,9 +154,8 @@ pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
 }
 
 #[allow(unsafe_code)]
-#[pg_guard]
-unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void) -> bool {
-    // SAFETY: the walker passes null or valid nodes; casts follow the tags; `context` is that of `check_printable`.
+unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) -> bool {
+    // SAFETY: `node` is valid; casts follow the tags.
     unsafe {
         check_implied_operators(node).or_raise();
         let is_bare_row = |it: *mut Node| {
@@ -163,32 +163,29 @@ unsafe extern "C-unwind" fn is_misprinted(node: *mut Node, context: *mut c_void)
                 && (*it.cast::<pg_sys::RowExpr>()).row_format
                     != pg_sys::CoercionForm::COERCE_EXPLICIT_CAST
         };
-        let is_one = match node.as_ref().map(|it| it.type_) {
-            Some(NodeTag::T_Query) => {
+        match (*node).type_ {
+            NodeTag::T_Query => {
                 let levels = Levels::of(node.cast());
-                let reason = levels.iter().find_map(|(at, _)| misprinted_name(&levels, at));
-                *context.cast::<Option<&'static str>>() = reason;
-                reason.is_some()
-                    || pg_sys::query_tree_walker(node.cast(), Some(is_misprinted), context, 0)
+                *of_names = levels.iter().find_map(|(at, _)| misprinted_name(&levels, at));
+of_names.is_some()
             }
             // Records with nulls can be equal, which two row constructors beside an operator are not.
-            Some(NodeTag::T_OpExpr) => {
+            NodeTag::T_OpExpr => {
                 cells((*node.cast::<pg_sys::OpExpr>()).args).filter(|it| is_bare_row(*it)).count()
                     == 2
             }
-            Some(NodeTag::T_RowExpr) if has_own_field_names(&*node.cast()) => {
-                *context.cast::<Option<&'static str>>() =
+            NodeTag::T_RowExpr if has_own_field_names(&*node.cast()) => {
+                *of_names =
                     Some("it takes the whole row of an alias of USING");
                 true
             }
-            Some(NodeTag::T_RowExpr) => {
+            NodeTag::T_RowExpr => {
                 cells::<Node>((*node.cast::<pg_sys::RowExpr>()).args).any(|field| {
                     length_checks::has_length_check(field) && pg_sys::contain_var_clause(field)
                 })
             }
             _ => false,
-        };
-        is_one || pg_sys::expression_tree_walker(node, Some(is_misprinted), context)
+        }
     }
 }
 

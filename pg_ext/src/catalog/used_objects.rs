@@ -6,6 +6,8 @@ use std::ffi::c_void;
 
 use cluster::ddl::ObjectAddress;
 use fdw::{base_type, is_stored_as_oid};
+use pg::walk::{Step, walk_expression};
+use pg::functions::node_calls;
 use pg::Report;
 use pg::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
 use pg::lists::cells;
@@ -37,23 +39,19 @@ pub fn casts_looked_up(rel: Oid) -> Result<BTreeSet<ObjectAddress>, Report> {
 /// # Safety
 /// `expression` is analysed.
 pub unsafe fn add_used(expression: *mut Node, objects: &mut BTreeSet<ObjectAddress>) {
-    // SAFETY: `expression` is analysed, and the context has the type that `visit` expects.
-    unsafe { visit(expression, std::ptr::from_mut(objects).cast()) };
+    // SAFETY: `expression` is analysed, and the walk passes its nodes.
+    unsafe { walk_expression(expression, |node, _| visit(node, objects)) };
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn visit(node: *mut Node, objects: *mut c_void) -> bool {
+unsafe fn visit(node: *mut Node, objects: &mut BTreeSet<ObjectAddress>) -> Step {
     use NodeTag::*;
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: PostgreSQL passes valid nodes, and the context of `add_used`; casts follow the tags.
+    // SAFETY: `node` is valid; casts follow the tags.
     unsafe {
-        let add = |catalog, object| add(objects, catalog, object);
+        let mut add_object = |catalog, object| add(objects, catalog, object);
         match (*node).type_ {
             T_OpExpr | T_DistinctExpr | T_NullIfExpr => {
                 let operation = &*node.cast::<pg_sys::OpExpr>();
-                add(pg_sys::OperatorRelationId, operation.opno);
+                add_object(pg_sys::OperatorRelationId, operation.opno);
                 add_casts(objects, operation.opfuncid, operation.args);
             }
             T_FuncExpr => {
@@ -61,59 +59,48 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, objects: *mut c_void) -> bool
                 add_casts(objects, call.funcid, call.args);
             }
             T_ScalarArrayOpExpr => {
-                add(pg_sys::OperatorRelationId, (*node.cast::<pg_sys::ScalarArrayOpExpr>()).opno);
+                add_object(pg_sys::OperatorRelationId, (*node.cast::<pg_sys::ScalarArrayOpExpr>()).opno);
             }
-            T_CollateExpr => add(pg_sys::CollationRelationId, pg_sys::exprCollation(node)),
+            T_CollateExpr => add_object(pg_sys::CollationRelationId, pg_sys::exprCollation(node)),
             T_CoerceToDomain | T_CoerceViaIO | T_ArrayCoerceExpr | T_RowExpr => {
-                add(pg_sys::TypeRelationId, pg_sys::exprType(node));
+                add_object(pg_sys::TypeRelationId, pg_sys::exprType(node));
             }
             T_Const => {
                 let constant = &*node.cast::<pg_sys::Const>();
-                add(pg_sys::TypeRelationId, constant.consttype);
+                add_object(pg_sys::TypeRelationId, constant.consttype);
                 if constant.consttype == pg_sys::REGCONFIGOID && !constant.constisnull {
-                    add(TEXT_SEARCH_CONFIGURATIONS, (constant.constvalue.value() as u32).into());
+                    add_object(TEXT_SEARCH_CONFIGURATIONS, (constant.constvalue.value() as u32).into());
                 }
             }
             _ => {}
         }
-        pg_sys::check_functions_in_node(node, Some(add_function), objects);
-        pg_sys::expression_tree_walker(node, Some(visit), objects)
+        node_calls(node, &mut |function| { add(objects, pg_sys::ProcedureRelationId, function); false });
+        Step::Enter
     }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn add_function(function: Oid, objects: *mut c_void) -> bool {
-    // SAFETY: the context is that of `add_used`.
-    unsafe { add(objects, pg_sys::ProcedureRelationId, function) };
-    false
-}
 
 /// Adds the casts that a function looks up for its arguments and their parts.
 ///
-/// SAFETY: `objects` points to the set of `add_used`, and `arguments` is a list of expressions.
-unsafe fn add_casts(objects: *mut c_void, function: Oid, arguments: *mut pg_sys::List) {
-    // SAFETY: `objects` is the set of `add_used`, `arguments` holds valid expressions, and the cast follows the tag.
+/// SAFETY: `arguments` is a list of expressions.
+unsafe fn add_casts(objects: &mut BTreeSet<ObjectAddress>, function: Oid, arguments: *mut pg_sys::List) {
+    // SAFETY: `arguments` holds valid expressions, and the cast follows the tag.
     unsafe {
         let name = text_of(pg_sys::get_func_name(function));
         let Some((target, _)) = CASTING.iter().find(|(_, names)| is_among(names, &name)) else {
             return;
         };
-        let add_cast =
-            |source: Oid| add(objects, CASTS, pg_sys::get_cast_oid(source, *target, true));
         for argument in cells::<Node>(arguments) {
             if pgrx::is_a(argument, NodeTag::T_RowExpr) {
                 add_casts(objects, function, (*argument.cast::<pg_sys::RowExpr>()).args);
             }
-            fdw::all_within(pg_sys::exprType(argument)).into_iter().for_each(add_cast);
+            for source in fdw::all_within(pg_sys::exprType(argument)) { add(objects, CASTS, pg_sys::get_cast_oid(source, *target, true)); }
         }
     }
 }
 
-/// SAFETY: `objects` points to the set of `add_used`.
-unsafe fn add(objects: *mut c_void, catalog: Oid, object: Oid) {
+fn add(objects: &mut BTreeSet<ObjectAddress>, catalog: Oid, object: Oid) {
     if object.to_u32() >= pg_sys::FirstNormalObjectId {
-        // SAFETY: `objects` points to the set of `add_used`, to which nothing else refers during the walk.
-        let objects = unsafe { &mut *objects.cast::<BTreeSet<ObjectAddress>>() };
         objects.insert((catalog.to_u32(), object.to_u32()));
     }
 }

@@ -14,7 +14,7 @@ use pgrx::pg_sys::{
 
 use super::super::path::columns;
 use super::callbacks::SCAN_METHODS;
-use crate::custom_scan::Methods;
+use crate::custom_scan::{Methods, set_only_path};
 
 /// The row estimate of a claim, whatever its limit.
 const DEFAULT_ROWS: f64 = 10.0;
@@ -36,21 +36,8 @@ pub unsafe fn replace_paths(
 ) {
     // SAFETY: the pointers are the planner's, for a subquery that stands for a claim; new nodes are allocated here.
     unsafe {
-        let path: *mut CustomPath = make_node(NodeTag::T_CustomPath);
-        let top = &mut (*path).path;
-        top.pathtype = NodeTag::T_CustomScan;
-        top.parent = rel;
-        top.pathtarget = (*rel).reltarget;
-        top.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
-        top.rows = DEFAULT_ROWS;
-        top.total_cost = DEFAULT_ROWS;
-        (*path).flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;
-        (*path).methods = &raw const PATH_METHODS.0;
-        (*path).custom_private = (*entry).values_lists;
-        (*rel).rows = top.rows;
-        (*rel).pathlist = null_mut();
-        (*rel).partial_pathlist = null_mut();
-        pg_sys::add_path(rel, path.cast());
+        (*rel).rows = DEFAULT_ROWS;
+set_only_path(root, rel, &PATH_METHODS, |custom| { custom.path.total_cost = DEFAULT_ROWS; custom.custom_private = (*entry).values_lists; });
     }
 }
 

@@ -20,7 +20,7 @@ use super::estimate::{self, Estimate};
 use super::fetch::Incoming;
 use super::functions;
 use crate::custom_scan::{
-    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
+    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods, set_only_path,
 };
 use crate::{cluster_map, nested};
 
@@ -109,23 +109,9 @@ pub unsafe fn add_path(
         let left = if (*rel).tuples > 0.0 { (*rel).rows / (*rel).tuples } else { 1.0 };
         (*rel).tuples = rows;
         (*rel).rows = pg_sys::clamp_row_est(rows * left);
-        let path: *mut CustomPath = make_node(NodeTag::T_CustomPath);
-        let top = &mut (*path).path;
-        top.pathtype = NodeTag::T_CustomScan;
-        top.parent = rel;
-        top.pathtarget = (*rel).reltarget;
-        // The scan computes the outputs of a LATERAL subquery around it, which may need an outer row.
-        top.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
-        top.rows = (*rel).rows;
-        let conditions = &(*rel).baserestrictcost;
-        let each = (1.0 + TRANSFER) * pg_sys::cpu_tuple_cost + conditions.per_tuple;
-        top.startup_cost = REQUEST_COST + conditions.startup;
-        top.total_cost = top.startup_cost + rows * each;
-        (*path).flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;
-        (*path).methods = &raw const PATH_METHODS.0;
-        (*rel).pathlist = null_mut();
-        (*rel).partial_pathlist = null_mut();
-        pg_sys::add_path(rel, path.cast());
+        let conditions = (*rel).baserestrictcost;
+let each = (1.0 + TRANSFER) * pg_sys::cpu_tuple_cost + conditions.per_tuple;
+set_only_path(root, rel, &PATH_METHODS, |custom| { custom.path.startup_cost = REQUEST_COST + conditions.startup; custom.path.total_cost = custom.path.startup_cost + rows * each; });
         Ok(())
     }
 }

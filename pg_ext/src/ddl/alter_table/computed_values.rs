@@ -13,6 +13,7 @@ use std::ptr::null_mut;
 use cluster::ddl::{ComputedValue, ObjectAddress};
 use cluster::identifier::quote_identifier;
 use fdw::{TransmissionModes, is_stored_as_oid};
+use pg::walk::{Step, walk_expression};
 use pg::compat::{mutate_expression, owns_relation};
 use pg::lists::{cells, list_of};
 use pg::relation::{qualified_name, relation_of};
@@ -274,7 +275,7 @@ unsafe extern "C-unwind" fn fold(node: *mut Node, context: *mut c_void) -> *mut 
             // Only the planned expression contains the bodies of SQL functions.
             let is_of_session = pg_sys::contain_mutable_functions(node)
                 || pg_sys::contain_mutable_functions(planned.cast())
-                || has_oid(node, context);
+                || has_oid(node);
             if is_of_session && !pg_sys::contain_volatile_functions(planned.cast()) {
                 let (kind, modifier) = (pg_sys::exprType(node), pg_sys::exprTypmod(node));
                 let collation = pg_sys::exprCollation(node);
@@ -314,15 +315,14 @@ unsafe fn may_become_constant(node: *mut Node) -> bool {
 }
 
 /// Whether an expression has a value like `'t'::regclass`, which is another number on each node.
-#[pg_guard]
-unsafe extern "C-unwind" fn has_oid(node: *mut Node, context: *mut c_void) -> bool {
+unsafe fn has_oid(expression: *mut Node) -> bool {
     use NodeTag::{T_Const, T_FuncExpr, T_RelabelType};
-    // SAFETY: PostgreSQL passes null or a valid node; those of these tags have a type.
+    // SAFETY: `expression` is valid; nodes of these tags have a type.
     unsafe {
-        let Some(tag) = node.as_ref().map(|node| node.type_) else { return false };
+        walk_expression(expression, |node, tag| Step::found_if(
         matches!(tag, T_Const | T_FuncExpr | T_RelabelType)
             && fdw::find_within(pg_sys::exprType(node), &is_stored_as_oid).is_some()
-            || pg_sys::expression_tree_walker(node, Some(has_oid), context)
+            ))
     }
 }
 

@@ -4,6 +4,8 @@
 
 use std::ffi::c_void;
 
+use pg::walk::{Step, walk_expression};
+use pg::functions::node_calls;
 use pg::strings::text_of;
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
@@ -26,39 +28,32 @@ const DRAWING: &str = "array_sample array_shuffle clock_timestamp gen_random_uui
 /// # Safety
 /// `expression` is analysed, and its calls have all their arguments.
 pub unsafe fn node_dependence(expression: *mut Node) -> Option<String> {
-    let mut reason = None::<String>;
-    // SAFETY: `expression` is a valid expression; the context has the type that the walker expects.
-    unsafe { depends_on_node(expression, (&raw mut reason).cast()) };
+    let mut reason = None;
+    // SAFETY: `expression` is valid, so the functions that it calls exist; the cast follows the tag.
+    unsafe {
+        walk_expression(expression, |node, tag| {
+            if tag == NodeTag::T_Var && (*node.cast::<pg_sys::Var>()).varattno < 0 {
+                reason = Some("System columns have values of the partition and its node.".into());
+            } else if casts_between_object_and_number(node) {
+                reason = Some("An object has another OID on each node.".into());
+            } else {
+                node_calls(node, &mut |function| {
+                    reason = session_dependence(function);
+                    reason.is_some()
+                });
+            }
+            Step::found_if(reason.is_some())
+        });
+    }
     reason
 }
 
-/// An expression walker. `reason` points to an `Option<String>` that receives the explanation.
-#[pg_guard]
-unsafe extern "C-unwind" fn depends_on_node(node: *mut Node, reason: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: PostgreSQL passes valid nodes, and the context of `node_dependence`; the cast follows the tag.
-    unsafe {
-        let why = if (*node).type_ == NodeTag::T_Var && (*node.cast::<pg_sys::Var>()).varattno < 0 {
-            "System columns have values of the partition and its node."
-        } else if casts_between_object_and_number(node) {
-            "An object has another OID on each node."
-        } else {
-            return pg_sys::check_functions_in_node(node, Some(reads_session), reason)
-                || pg_sys::expression_tree_walker(node, Some(depends_on_node), reason);
-        };
-        *reason.cast() = Some(why.to_owned());
-        true
-    }
-}
 
 /// Whether a function may read more than its arguments and the settings that every node is given.
 /// Stable ones of extensions in C convert or print a value. A user's volatile function runs on the
 /// node of the row, as the manual says.
-#[pg_guard]
-unsafe extern "C-unwind" fn reads_session(function: Oid, reason: *mut c_void) -> bool {
-    // SAFETY: `function` exists; the context is that of `node_dependence`.
+unsafe fn session_dependence(function: Oid) -> Option<String> {
+    // SAFETY: `function` exists.
     unsafe {
         let name = text_of(pg_sys::get_func_name(function));
         let is_builtin = function.to_u32() < pg_sys::FirstNormalObjectId;
@@ -76,15 +71,14 @@ unsafe extern "C-unwind" fn reads_session(function: Oid, reason: *mut c_void) ->
                     false => is_written_in_c(function),
                 };
                 if converts {
-                    return false;
+                    return None;
                 }
                 "is stable and has other arguments for each row"
             }
-            _ => return false,
+            _ => return None,
         };
-        *reason.cast() =
-            Some(format!("Function {name} {why}, so it would run in a session between nodes."));
-        true
+        
+            Some(format!("Function {name} {why}, so it would run in a session between nodes."))
     }
 }
 

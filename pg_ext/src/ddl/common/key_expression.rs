@@ -4,6 +4,7 @@
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pg::lists::cells;
 use pg::strings::text_of;
 use pg::{Report, syscache};
@@ -68,7 +69,7 @@ impl KeyExpression {
                 )
                 .hint("Give the column that collation, and distribute by the column."));
             }
-            if has_unstable_cast(expression, null_mut()) {
+            if has_unstable_cast(expression) {
                 return Err(invalid(written, UNSTABLE_CAST)
                     .hint("Distribute by the value itself, or use encode() for bytea."));
             }
@@ -125,28 +126,20 @@ pub(super) const UNSTABLE_CAST: &str =
     "It has a cast whose result depends on bytea_output, extra_float_digits or a node's OIDs.";
 
 /// Whether an expression has a cast that PostgreSQL calls immutable, though sessions or nodes can get different results.
-#[pg_guard]
-pub(super) unsafe extern "C-unwind" fn has_unstable_cast(
-    node: *mut pg_sys::Node,
-    context: *mut c_void,
-) -> bool {
-    if node.is_null() {
-        return false;
-    }
+pub(super) unsafe fn has_unstable_cast(expression: *mut pg_sys::Node) -> bool {
     // SAFETY: the node is part of a transformed expression, and the cast follows its tag.
     unsafe {
-        if (*node).type_ == pg_sys::NodeTag::T_CoerceViaIO {
+        walk_expression(expression, |node, tag| { if tag == pg_sys::NodeTag::T_CoerceViaIO {
             let printed = pg_sys::getBaseType(pg_sys::exprType(
                 (*node.cast::<pg_sys::CoerceViaIO>()).arg.cast(),
             ));
             if [pg_sys::BYTEAOID, pg_sys::FLOAT4OID, pg_sys::FLOAT8OID].contains(&printed)
                 || pg_sys::TypeCategory(printed) as u8 == pg_sys::TYPCATEGORY_GEOMETRIC
             {
-                return true;
+                return Step::Found;
             }
         }
-        casts_between_object_and_number(node)
-            || pg_sys::expression_tree_walker(node, Some(has_unstable_cast), context)
+        Step::found_if(casts_between_object_and_number(node)) })
     }
 }
 

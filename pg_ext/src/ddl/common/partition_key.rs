@@ -26,7 +26,7 @@ pub fn check_partition_key(rel: Oid) -> Result<(), Report> {
     for expression in stored_expressions(rel)? {
         // SAFETY: `expression` is a valid tree, read from the partition key in the catalogue.
         unsafe {
-            if has_unstable_cast(expression, std::ptr::null_mut()) {
+            if has_unstable_cast(expression) {
                 return Err(refusal(rel, UNSTABLE_CAST));
             }
             types.push(pg_sys::exprType(expression));

@@ -9,6 +9,7 @@ use std::ffi::{CStr, c_char, c_void};
 
 use cluster::sharding::Share;
 use fdw::node_statement;
+use pg::walk::{Step, walk_tree};
 use pg::lists::entry_at;
 use pg::{Report, compat, lists};
 use pgrx::PgRelation;
@@ -83,7 +84,7 @@ unsafe fn check_leaf_access(pstate: *mut pg_sys::ParseState, query: *mut pg_sys:
             }
             if is_node_session() && (*pstate).p_sourcetext == pg_sys::debug_query_string {
                 builtin_names::resolve_as_sent(pstate, query);
-                trust_the_coordinator(query.cast(), std::ptr::null_mut());
+                walk_tree(query.cast(), |node, tag| trust_the_coordinator(node, tag));
                 compat::take_identity_as_given(query);
                 if is_for_own_partitions((*pstate).p_sourcetext) {
                     node_statement::trust(query);
@@ -107,20 +108,13 @@ unsafe fn is_for_own_partitions(source: *const c_char) -> bool {
     text.to_str().is_ok_and(|text| Share::begins(text).is_some())
 }
 
-/// A walker that drops the privilege check of every leaf in a statement: in FROM, in WITH queries
+/// A visitor that drops the privilege check of every leaf in a statement: in FROM, in WITH queries
 /// and in sub-selects.
-#[pg_guard]
-unsafe extern "C-unwind" fn trust_the_coordinator(
-    node: *mut pg_sys::Node,
-    context: *mut c_void,
-) -> bool {
-    if node.is_null() {
-        return false;
-    }
+unsafe fn trust_the_coordinator(node: *mut pg_sys::Node, tag: pg_sys::NodeTag) -> Step {
     // SAFETY: the cast follows the tag, and a range table holds RangeTblEntry nodes.
     unsafe {
-        if (*node).type_ != pg_sys::NodeTag::T_Query {
-            return pg_sys::expression_tree_walker(node, Some(trust_the_coordinator), context);
+        if tag != pg_sys::NodeTag::T_Query {
+            return Step::Enter;
         }
         let query: *mut pg_sys::Query = node.cast();
         let mut has_others = (*query).hasSubLinks || !(*query).cteList.is_null();
@@ -133,7 +127,7 @@ unsafe extern "C-unwind" fn trust_the_coordinator(
                 permissions.requiredPerms = 0;
             }
         }
-        has_others && pg_sys::query_tree_walker(query, Some(trust_the_coordinator), context, 0)
+        if has_others { Step::Enter } else { Step::Skip }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
 
@@ -28,20 +29,18 @@ pub unsafe fn has_composite_key(rel: &pg_sys::RelOptInfo) -> bool {
 /// The query is being planned, and the entry's partitions have not been pruned yet.
 #[allow(unsafe_code)]
 pub unsafe fn hide_tests(query: &pg_sys::Query, entry: &pg_sys::RangeTblEntry) {
-    // SAFETY: the planner may change these expressions, and the walker needs no context.
-    unsafe {
-        hide(query.jointree.cast(), null_mut());
-        hide(entry.securityQuals.cast(), null_mut());
+    for conditions in [query.jointree.cast(), entry.securityQuals.cast()] {
+        // SAFETY: the planner may change these expressions.
+        unsafe { walk_expression(conditions, |node, tag| hide(node, tag)) };
     }
 }
 
 #[allow(unsafe_code)]
-#[pg_guard]
-unsafe extern "C-unwind" fn hide(node: *mut Node, context: *mut c_void) -> bool {
+unsafe fn hide(node: *mut Node, tag: NodeTag) -> Step {
     // SAFETY: the cast follows the tag, and the new node lives as long as the planning.
     unsafe {
-        if node.as_ref().is_none_or(|node| node.type_ != NodeTag::T_NullTest) {
-            return pg_sys::expression_tree_walker(node, Some(hide), context);
+        if tag != NodeTag::T_NullTest {
+            return Step::Enter;
         }
         let test = &mut *node.cast::<pg_sys::NullTest>();
         let is_hidden = (*test.arg).type_ == NodeTag::T_CoalesceExpr;
@@ -51,6 +50,6 @@ unsafe extern "C-unwind" fn hide(node: *mut Node, context: *mut c_void) -> bool 
             same.args = pg_sys::lappend(null_mut(), test.arg.cast());
             test.arg = same.into_pg().cast();
         }
-        false
+        Step::Skip
     }
 }
