@@ -1,13 +1,14 @@
 //! What our plan nodes have in common: tables of callbacks, paths, and the state that the executor makes.
 #![allow(unsafe_code)]
 
-use std::ptr::null_mut;
 use std::ffi::{CStr, c_int};
+use std::ptr::null_mut;
 
-use pg::nodes::make_node;
 use pg::compat::raw;
+use pg::nodes::make_node;
 use pgrx::pg_sys::{
-    self, CustomExecMethods, CustomPath, CustomPathMethods, CustomScan, CustomScanMethods, CustomScanState, NodeTag,
+    self, CustomExecMethods, CustomPath, CustomPathMethods, CustomScan, CustomScanMethods,
+    CustomScanState, NodeTag,
 };
 
 /// Returns the projection of the next row from `next` that passes the node's conditions. The call is unguarded, so
@@ -103,7 +104,8 @@ pub unsafe fn set_only_path(
         custom.path.parent = rel;
         custom.path.pathtarget = (*rel).reltarget;
         // Within a LATERAL subquery, the outputs or another branch of a UNION ALL may need an outer row.
-        custom.path.param_info = pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
+        custom.path.param_info =
+            pg_sys::get_baserel_parampathinfo(root, rel, (*rel).lateral_relids);
         custom.path.rows = (*rel).rows;
         custom.flags = pg_sys::CUSTOMPATH_SUPPORT_PROJECTION;
         custom.methods = &raw const methods.0;

@@ -36,7 +36,10 @@ pub unsafe fn calls_any(tree: *mut pg_sys::Node, is_one: fn(pg_sys::Oid) -> bool
 ///
 /// # Safety
 /// `node` is valid.
-pub unsafe fn node_calls(node: *mut pg_sys::Node, mut is_one: &mut dyn FnMut(pg_sys::Oid) -> bool) -> bool {
+pub unsafe fn node_calls(
+    node: *mut pg_sys::Node,
+    mut is_one: &mut dyn FnMut(pg_sys::Oid) -> bool,
+) -> bool {
     // SAFETY: the context points to `is_one`, which outlives the call.
     unsafe { pg_sys::check_functions_in_node(node, Some(check), (&raw mut is_one).cast()) }
 }

@@ -5,8 +5,8 @@ use std::ffi::c_void;
 
 use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::walk::{Step, any, walk_expression, walk_tree};
 use crate::lists::cells;
+use crate::walk::{Step, any, walk_expression, walk_tree};
 
 /// Makes the external parameter `$number` with a type, modifier and collation.
 pub fn parameter(
@@ -43,13 +43,14 @@ pub unsafe fn mentions_of(query: *mut pg_sys::Query, number: i32) -> usize {
     count
 }
 
-
 /// Whether a node is `$number`.
 ///
 /// # Safety
 /// `node` is valid.
 pub unsafe fn is_parameter(node: *mut Node, number: i32) -> bool {
-    let is_meant = |it: &pg_sys::Param| it.paramkind == pg_sys::ParamKind::PARAM_EXTERN && it.paramid == number;
+    let is_meant = |it: &pg_sys::Param| {
+        it.paramkind == pg_sys::ParamKind::PARAM_EXTERN && it.paramid == number
+    };
     // SAFETY: the cast follows the tag.
     unsafe { (*node).type_ == NodeTag::T_Param && is_meant(&*node.cast()) }
 }
@@ -99,28 +100,29 @@ pub unsafe fn read_as_base_type(node: *mut Node) -> Option<*mut Node> {
 pub unsafe fn depends_on_rows(node: *mut Node) -> bool {
     // SAFETY: `node` is valid; casts follow the tag.
     unsafe {
-        walk_expression(node, |node, tag| Step::found_if(match tag {
-            NodeTag::T_Param => {
-                (*node.cast::<pg_sys::Param>()).paramkind != pg_sys::ParamKind::PARAM_EXTERN
-            }
-            NodeTag::T_Var
-            | NodeTag::T_Aggref
-            | NodeTag::T_GroupingFunc
-            | NodeTag::T_WindowFunc
-            | NodeTag::T_SubLink
-            | NodeTag::T_CurrentOfExpr
-            | NodeTag::T_SetToDefault
-            | NodeTag::T_CaseTestExpr
-            | NodeTag::T_Query => true,
-            NodeTag::T_FuncExpr => (*node.cast::<pg_sys::FuncExpr>()).funcretset,
-            NodeTag::T_OpExpr => (*node.cast::<pg_sys::OpExpr>()).opretset,
-            // A CASE's own test is computed with it.
-            NodeTag::T_CaseExpr => !(*node.cast::<pg_sys::CaseExpr>()).arg.is_null(),
-            _ => false,
-        }))
+        walk_expression(node, |node, tag| {
+            Step::found_if(match tag {
+                NodeTag::T_Param => {
+                    (*node.cast::<pg_sys::Param>()).paramkind != pg_sys::ParamKind::PARAM_EXTERN
+                }
+                NodeTag::T_Var
+                | NodeTag::T_Aggref
+                | NodeTag::T_GroupingFunc
+                | NodeTag::T_WindowFunc
+                | NodeTag::T_SubLink
+                | NodeTag::T_CurrentOfExpr
+                | NodeTag::T_SetToDefault
+                | NodeTag::T_CaseTestExpr
+                | NodeTag::T_Query => true,
+                NodeTag::T_FuncExpr => (*node.cast::<pg_sys::FuncExpr>()).funcretset,
+                NodeTag::T_OpExpr => (*node.cast::<pg_sys::OpExpr>()).opretset,
+                // A CASE's own test is computed with it.
+                NodeTag::T_CaseExpr => !(*node.cast::<pg_sys::CaseExpr>()).arg.is_null(),
+                _ => false,
+            })
+        })
     }
 }
-
 
 /// Whether an expression takes a value from a CASE or a cast of an array around it.
 ///

@@ -5,8 +5,8 @@
 
 use std::ffi::c_void;
 
-use pg::walk::{Step, walk_expression};
 use pg::length_checks::{has_length_check, is_length_check};
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::CoercionForm::{
     COERCE_EXPLICIT_CALL, COERCE_EXPLICIT_CAST, COERCE_IMPLICIT_CAST,
 };
@@ -29,8 +29,7 @@ unsafe fn show(node: *mut Node, top: *mut Node) -> Step {
     // SAFETY: `node` is part of the caller's own copy; casts follow the tags.
     unsafe {
         // The operand of a simple CASE and the element of an array are not printed at all.
-        if pgrx::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr)
-        {
+        if pgrx::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr) {
             return Step::Skip;
         }
         let show_as = |form: &mut pg_sys::CoercionForm::Type, shown| {

@@ -9,11 +9,11 @@
 use std::ffi::{CStr, CString, c_char, c_void};
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::compat;
 use pg::lists::{cells, ints, oids};
 use pg::nodes::{has_placeholder, make_node};
 use pg::strings::{bytes_of, name_of, quote_identifier, string_node};
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;
@@ -201,7 +201,7 @@ impl Printer<'_> {
         // SAFETY: `expression` is a valid expression of the plan; a copy is changed and printed.
         unsafe {
             let copy: *mut Node = pg_sys::copyObjectImpl(expression.cast()).cast();
-if walk_expression(copy, |node, tag| renumber(node, tag, self.target)) {
+            if walk_expression(copy, |node, tag| renumber(node, tag, self.target)) {
                 return Err(NotShippable { reason: "it refers to a whole row or a system column" });
             }
             // A value of the user's type has the column's type on the remote side, too.
@@ -224,7 +224,6 @@ if walk_expression(copy, |node, tag| renumber(node, tag, self.target)) {
         }
     }
 }
-
 
 /// Gives a Var the number of one of the two entries, in place. Finds a Var that is not a column of theirs.
 unsafe fn renumber(node: *mut Node, tag: NodeTag, target: i32) -> Step {

@@ -8,12 +8,12 @@
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::attributes::{Attribute, attributes};
 use pg::lists::cells;
 use pg::nodes::make_node;
 use pg::strings::{bytes_of, string_node};
 use pg::tuples::system_column;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;

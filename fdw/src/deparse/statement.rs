@@ -4,10 +4,10 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::walk::{for_each_query};
 use pg::length_checks::has_length_check;
 use pg::lists::{cells, entry_at};
 use pg::strings::bytes_of;
+use pg::walk::for_each_query;
 use pgrx::pg_sys::{
     self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause, TargetEntry, Var,
 };

@@ -8,12 +8,12 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::attributes::attributes;
 use pg::compat::{self, Clause, Clauses};
 use pg::functions::calls_any;
 use pg::lists::{cells, ints};
 use pg::tuples::HEADER_COLUMNS;
+use pg::walk::{Step, walk_expression};
 use pg::{Error, callback};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag};
 
@@ -258,16 +258,18 @@ unsafe fn is_constant_here(expression: *mut Node) -> bool {
 unsafe fn has_more_to_run(expression: *mut Node) -> bool {
     // SAFETY: the cast follows the tag; the walker passes valid nodes.
     unsafe {
-        walk_expression(expression, |node, tag| Step::found_if(match tag {
-            NodeTag::T_Param => {
-                let kind = (*node.cast::<pg_sys::Param>()).paramkind;
-                kind == pg_sys::ParamKind::PARAM_MULTIEXPR
-            }
-            NodeTag::T_FuncExpr => !is_builtin((*node.cast::<pg_sys::FuncExpr>()).funcid),
-            NodeTag::T_OpExpr => !is_builtin((*node.cast::<pg_sys::OpExpr>()).opno),
-            NodeTag::T_CoerceToDomain => true,
-            _ => false,
-        }))
+        walk_expression(expression, |node, tag| {
+            Step::found_if(match tag {
+                NodeTag::T_Param => {
+                    let kind = (*node.cast::<pg_sys::Param>()).paramkind;
+                    kind == pg_sys::ParamKind::PARAM_MULTIEXPR
+                }
+                NodeTag::T_FuncExpr => !is_builtin((*node.cast::<pg_sys::FuncExpr>()).funcid),
+                NodeTag::T_OpExpr => !is_builtin((*node.cast::<pg_sys::OpExpr>()).opno),
+                NodeTag::T_CoerceToDomain => true,
+                _ => false,
+            })
+        })
     }
 }
 

@@ -5,9 +5,9 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::compat::Clauses;
 use pg::lists::cells;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, Query, TargetEntry};
 
 use super::grouping::clause_for;
@@ -59,7 +59,9 @@ pub unsafe fn return_each_once(select: *mut Query) {
 unsafe fn counts_rows(expression: *mut Node) -> bool {
     // SAFETY: `expression` is null or valid; the cast follows the tag.
     unsafe {
-        let counts = |call: &Aggref| call.agglevelsup == 0 && call.aggdistinct.is_null() && !is_extreme(call.aggfnoid);
+        let counts = |call: &Aggref| {
+            call.agglevelsup == 0 && call.aggdistinct.is_null() && !is_extreme(call.aggfnoid)
+        };
         walk_expression(expression, |node, tag| match tag {
             NodeTag::T_Aggref if counts(&*node.cast()) => Step::Found,
             NodeTag::T_Aggref => Step::Skip,

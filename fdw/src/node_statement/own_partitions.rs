@@ -6,9 +6,9 @@
 
 use std::ffi::c_void;
 
-use pg::walk::{for_each_query};
 use pg::lists::cells;
 use pg::nodes::has_parameter;
+use pg::walk::for_each_query;
 use pg::{Error, callback, compat};
 use pgrx::pg_sys::{self, Node, NodeTag, Query};
 
@@ -135,16 +135,17 @@ unsafe extern "C-unwind" fn exclude_remote_partition(
 /// `query` is valid, analysed and not yet rewritten; it came from another node.
 pub unsafe fn trust(query: *mut Query) {
     // SAFETY: `query` is valid, and a range table holds RangeTblEntry nodes.
-    unsafe { for_each_query(query, |query| {
-        for entry in cells::<pg_sys::RangeTblEntry>((*query).rtable) {
-            if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
-                && let Some(permissions) = compat::permissions(query, entry).as_mut()
-            {
-                permissions.requiredPerms = 0;
-                // Policies do not apply to a superuser.
-                permissions.checkAsUser = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
+    unsafe {
+        for_each_query(query, |query| {
+            for entry in cells::<pg_sys::RangeTblEntry>((*query).rtable) {
+                if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION
+                    && let Some(permissions) = compat::permissions(query, entry).as_mut()
+                {
+                    permissions.requiredPerms = 0;
+                    // Policies do not apply to a superuser.
+                    permissions.checkAsUser = pg_sys::Oid::from(pg_sys::BOOTSTRAP_SUPERUSERID);
+                }
             }
-        }
-}); }
+        });
+    }
 }
-

@@ -56,22 +56,25 @@ pub unsafe fn replace_paths(
             if fragment.key.is_empty() { 1.0 } else { here.map_or(1.0, |path| parts(path)) };
         let rows = here.map_or(0.0, |path| (*path).rows / split);
         let is_one = fragment.returns_one_row(entry);
-                let share = if fragment.key.is_empty() { share } else { 1.0 };
+        let share = if fragment.key.is_empty() { share } else { 1.0 };
         (*rel).rows = if is_one { all.min(3.0) } else { pg_sys::clamp_row_est(rows * share) };
         let transfer = TRANSFER * pg_sys::cpu_tuple_cost * ((*rel).rows - rows).max(0.0);
         // All nodes work at the same time.
         let (startup, total) = here
             .map_or((0.0, 0.0), |path| ((*path).startup_cost / split, (*path).total_cost / split));
-        set_only_path(root, rel, &PATH_METHODS, |custom| { custom.path.startup_cost = startup + REQUEST_COST; custom.path.total_cost = total + REQUEST_COST + transfer; custom.custom_private = (*entry).functions;
-        // A share that depends on sources is planned when their values are known.
-        if let Some(here) = here.filter(|_| fragment.here.is_null()) {
-            // With all columns, read or not, so that rows of all nodes are alike.
-            let whole: *mut SubqueryScanPath = make_node(NodeTag::T_SubqueryScanPath);
-            *whole = std::ptr::read(here.cast::<SubqueryScanPath>());
-            let columns = columns((*rel).relid as i32, entry);
-            (*whole).path.pathtarget = pg_sys::make_pathtarget_from_tlist(columns);
-            custom.custom_paths = pg_sys::lappend(null_mut(), whole.cast());
-        }
+        set_only_path(root, rel, &PATH_METHODS, |custom| {
+            custom.path.startup_cost = startup + REQUEST_COST;
+            custom.path.total_cost = total + REQUEST_COST + transfer;
+            custom.custom_private = (*entry).functions;
+            // A share that depends on sources is planned when their values are known.
+            if let Some(here) = here.filter(|_| fragment.here.is_null()) {
+                // With all columns, read or not, so that rows of all nodes are alike.
+                let whole: *mut SubqueryScanPath = make_node(NodeTag::T_SubqueryScanPath);
+                *whole = std::ptr::read(here.cast::<SubqueryScanPath>());
+                let columns = columns((*rel).relid as i32, entry);
+                (*whole).path.pathtarget = pg_sys::make_pathtarget_from_tlist(columns);
+                custom.custom_paths = pg_sys::lappend(null_mut(), whole.cast());
+            }
         });
         Ok(())
     }

@@ -9,9 +9,9 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use cluster::NodeId;
-use pg::walk::{Step, walk_tree};
 use pg::lists::{cells, list_of};
 use pg::nodes::{is_parameter, parameter, type_of};
+use pg::walk::{Step, walk_tree};
 use pgrx::pg_sys::{self, ArrayExpr, Node, NodeTag, Query, ScalarArrayOpExpr};
 
 use crate::deparse::typed;
@@ -89,7 +89,6 @@ impl Spread {
         Some(Spread { first: first.try_into().ok()?, others: others.try_into().ok()? })
     }
 }
-
 
 /// Puts `array` in place of the parameter of `ANY ($number)`. Returns whether there was one.
 unsafe fn replace_list(tree: *mut Node, number: i32, array: *mut Node) -> bool {

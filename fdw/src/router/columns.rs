@@ -7,9 +7,9 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_tree};
 use pg::compat;
 use pg::lists::{cells, entry_at, int_list, ints};
+use pg::walk::{Step, walk_tree};
 use pgrx::pg_sys::{self, AttrMap, CmdType, List, Node, NodeTag, Query, TargetEntry};
 
 use super::column_ref::ColumnRef;
@@ -121,7 +121,9 @@ unsafe fn has_whole_row(tree: *mut Node) -> bool {
     // SAFETY: `tree` is null or valid; casts follow the tag.
     unsafe {
         walk_tree(tree, |node, tag| match tag {
-            NodeTag::T_Var if ColumnRef::of(node).is_some_and(ColumnRef::is_whole_row) => Step::Found,
+            NodeTag::T_Var if ColumnRef::of(node).is_some_and(ColumnRef::is_whole_row) => {
+                Step::Found
+            }
             // Skip the target list of EXCLUDED, which always includes the whole row.
             NodeTag::T_OnConflictExpr => {
                 let conflict = &*node.cast::<pg_sys::OnConflictExpr>();

@@ -5,9 +5,9 @@
 use std::ffi::{CStr, c_void};
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::compat::Clauses;
 use pg::lists::cells;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag};
 
 use super::levels::{Level, Levels};

@@ -13,9 +13,9 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::source::{Source, not_shippable};
@@ -228,7 +228,6 @@ struct Parts {
     /// A call of GROUPING(), which only a node that groups can compute.
     has_grouping: bool,
 }
-
 
 /// Takes an expression apart. Those of the TargetEntries `grouped` are taken whole.
 unsafe fn parts(expression: *mut Node, grouped: *mut pg_sys::List) -> Parts {

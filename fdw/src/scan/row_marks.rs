@@ -11,9 +11,9 @@
 use std::cell::Cell;
 use std::ffi::c_void;
 
-use pg::walk::{Step, walk_tree};
 use pg::callback;
 use pg::lists::cells;
+use pg::walk::{Step, walk_tree};
 use pgrx::pg_sys::{self, LockClauseStrength, Node, NodeTag, RowMarkType};
 
 use super::plan::row_lock;

@@ -5,8 +5,8 @@
 use std::ffi::{CStr, c_void};
 use std::ptr::null_mut;
 
-use pg::functions::node_calls;
 use pg::functions::calls_any;
+use pg::functions::node_calls;
 use pg::lists::cells;
 use pg::plan_dependencies;
 use pg::strings::text_of;

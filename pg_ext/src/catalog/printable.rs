@@ -3,10 +3,10 @@
 use std::ffi::c_void;
 
 use fdw::router::{Levels, misprinted_name};
-use pg::walk::{Step, walk_tree};
 use pg::lists::cells;
 use pg::relation::printed_name;
 use pg::strings::text_of;
+use pg::walk::{Step, walk_tree};
 use pg::{OrRaise, Report, length_checks};
 use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
@@ -137,7 +137,9 @@ pub fn stored_expressions(rel: Oid) -> Result<Vec<*mut Node>, Report> {
 pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
     let mut of_names: Option<&'static str> = None;
     // SAFETY: the expression is valid, and the walk passes its nodes.
-    if unsafe { !walk_tree(expression, |node, _| Step::found_if(is_misprinted(node, &mut of_names))) } {
+    if unsafe {
+        !walk_tree(expression, |node, _| Step::found_if(is_misprinted(node, &mut of_names)))
+    } {
         return Ok(());
     }
     if let Some(reason) = of_names {
@@ -167,7 +169,7 @@ unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) ->
             NodeTag::T_Query => {
                 let levels = Levels::of(node.cast());
                 *of_names = levels.iter().find_map(|(at, _)| misprinted_name(&levels, at));
-of_names.is_some()
+                of_names.is_some()
             }
             // Records with nulls can be equal, which two row constructors beside an operator are not.
             NodeTag::T_OpExpr => {
@@ -175,8 +177,7 @@ of_names.is_some()
                     == 2
             }
             NodeTag::T_RowExpr if has_own_field_names(&*node.cast()) => {
-                *of_names =
-                    Some("it takes the whole row of an alias of USING");
+                *of_names = Some("it takes the whole row of an alias of USING");
                 true
             }
             NodeTag::T_RowExpr => {

@@ -6,12 +6,12 @@ use std::ffi::c_void;
 
 use cluster::ddl::ObjectAddress;
 use fdw::{base_type, is_stored_as_oid};
-use pg::walk::{Step, walk_expression};
-use pg::functions::node_calls;
 use pg::Report;
 use pg::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
+use pg::functions::node_calls;
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
@@ -59,7 +59,10 @@ unsafe fn visit(node: *mut Node, objects: &mut BTreeSet<ObjectAddress>) -> Step 
                 add_casts(objects, call.funcid, call.args);
             }
             T_ScalarArrayOpExpr => {
-                add_object(pg_sys::OperatorRelationId, (*node.cast::<pg_sys::ScalarArrayOpExpr>()).opno);
+                add_object(
+                    pg_sys::OperatorRelationId,
+                    (*node.cast::<pg_sys::ScalarArrayOpExpr>()).opno,
+                );
             }
             T_CollateExpr => add_object(pg_sys::CollationRelationId, pg_sys::exprCollation(node)),
             T_CoerceToDomain | T_CoerceViaIO | T_ArrayCoerceExpr | T_RowExpr => {
@@ -69,21 +72,30 @@ unsafe fn visit(node: *mut Node, objects: &mut BTreeSet<ObjectAddress>) -> Step 
                 let constant = &*node.cast::<pg_sys::Const>();
                 add_object(pg_sys::TypeRelationId, constant.consttype);
                 if constant.consttype == pg_sys::REGCONFIGOID && !constant.constisnull {
-                    add_object(TEXT_SEARCH_CONFIGURATIONS, (constant.constvalue.value() as u32).into());
+                    add_object(
+                        TEXT_SEARCH_CONFIGURATIONS,
+                        (constant.constvalue.value() as u32).into(),
+                    );
                 }
             }
             _ => {}
         }
-        node_calls(node, &mut |function| { add(objects, pg_sys::ProcedureRelationId, function); false });
+        node_calls(node, &mut |function| {
+            add(objects, pg_sys::ProcedureRelationId, function);
+            false
+        });
         Step::Enter
     }
 }
 
-
 /// Adds the casts that a function looks up for its arguments and their parts.
 ///
 /// SAFETY: `arguments` is a list of expressions.
-unsafe fn add_casts(objects: &mut BTreeSet<ObjectAddress>, function: Oid, arguments: *mut pg_sys::List) {
+unsafe fn add_casts(
+    objects: &mut BTreeSet<ObjectAddress>,
+    function: Oid,
+    arguments: *mut pg_sys::List,
+) {
     // SAFETY: `arguments` holds valid expressions, and the cast follows the tag.
     unsafe {
         let name = text_of(pg_sys::get_func_name(function));
@@ -94,7 +106,9 @@ unsafe fn add_casts(objects: &mut BTreeSet<ObjectAddress>, function: Oid, argume
             if pgrx::is_a(argument, NodeTag::T_RowExpr) {
                 add_casts(objects, function, (*argument.cast::<pg_sys::RowExpr>()).args);
             }
-            for source in fdw::all_within(pg_sys::exprType(argument)) { add(objects, CASTS, pg_sys::get_cast_oid(source, *target, true)); }
+            for source in fdw::all_within(pg_sys::exprType(argument)) {
+                add(objects, CASTS, pg_sys::get_cast_oid(source, *target, true));
+            }
         }
     }
 }

@@ -37,7 +37,10 @@ pub unsafe fn replace_paths(
     // SAFETY: the pointers are the planner's, for a subquery that stands for a claim; new nodes are allocated here.
     unsafe {
         (*rel).rows = DEFAULT_ROWS;
-set_only_path(root, rel, &PATH_METHODS, |custom| { custom.path.total_cost = DEFAULT_ROWS; custom.custom_private = (*entry).values_lists; });
+        set_only_path(root, rel, &PATH_METHODS, |custom| {
+            custom.path.total_cost = DEFAULT_ROWS;
+            custom.custom_private = (*entry).values_lists;
+        });
     }
 }
 

@@ -20,7 +20,8 @@ use super::estimate::{self, Estimate};
 use super::fetch::Incoming;
 use super::functions;
 use crate::custom_scan::{
-    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods, set_only_path,
+    Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
+    set_only_path,
 };
 use crate::{cluster_map, nested};
 
@@ -110,8 +111,11 @@ pub unsafe fn add_path(
         (*rel).tuples = rows;
         (*rel).rows = pg_sys::clamp_row_est(rows * left);
         let conditions = (*rel).baserestrictcost;
-let each = (1.0 + TRANSFER) * pg_sys::cpu_tuple_cost + conditions.per_tuple;
-set_only_path(root, rel, &PATH_METHODS, |custom| { custom.path.startup_cost = REQUEST_COST + conditions.startup; custom.path.total_cost = custom.path.startup_cost + rows * each; });
+        let each = (1.0 + TRANSFER) * pg_sys::cpu_tuple_cost + conditions.per_tuple;
+        set_only_path(root, rel, &PATH_METHODS, |custom| {
+            custom.path.startup_cost = REQUEST_COST + conditions.startup;
+            custom.path.total_cost = custom.path.startup_cost + rows * each;
+        });
         Ok(())
     }
 }

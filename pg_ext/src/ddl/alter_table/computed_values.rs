@@ -13,11 +13,11 @@ use std::ptr::null_mut;
 use cluster::ddl::{ComputedValue, ObjectAddress};
 use cluster::identifier::quote_identifier;
 use fdw::{TransmissionModes, is_stored_as_oid};
-use pg::walk::{Step, walk_expression};
 use pg::compat::{mutate_expression, owns_relation};
 use pg::lists::{cells, list_of};
 use pg::relation::{qualified_name, relation_of};
 use pg::strings::text_of;
+use pg::walk::{Step, walk_expression};
 use pg::{Report, functions, length_checks, nodes};
 use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid};
 use pgrx::prelude::*;
@@ -319,10 +319,12 @@ unsafe fn has_oid(expression: *mut Node) -> bool {
     use NodeTag::{T_Const, T_FuncExpr, T_RelabelType};
     // SAFETY: `expression` is valid; nodes of these tags have a type.
     unsafe {
-        walk_expression(expression, |node, tag| Step::found_if(
-        matches!(tag, T_Const | T_FuncExpr | T_RelabelType)
-            && fdw::find_within(pg_sys::exprType(node), &is_stored_as_oid).is_some()
-            ))
+        walk_expression(expression, |node, tag| {
+            Step::found_if(
+                matches!(tag, T_Const | T_FuncExpr | T_RelabelType)
+                    && fdw::find_within(pg_sys::exprType(node), &is_stored_as_oid).is_some(),
+            )
+        })
     }
 }
 

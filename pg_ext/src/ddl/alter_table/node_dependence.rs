@@ -4,9 +4,9 @@
 
 use std::ffi::c_void;
 
-use pg::walk::{Step, walk_expression};
 use pg::functions::node_calls;
 use pg::strings::text_of;
+use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
@@ -48,7 +48,6 @@ pub unsafe fn node_dependence(expression: *mut Node) -> Option<String> {
     reason
 }
 
-
 /// Whether a function may read more than its arguments and the settings that every node is given.
 /// Stable ones of extensions in C convert or print a value. A user's volatile function runs on the
 /// node of the row, as the manual says.
@@ -77,8 +76,8 @@ unsafe fn session_dependence(function: Oid) -> Option<String> {
             }
             _ => return None,
         };
-        
-            Some(format!("Function {name} {why}, so it would run in a session between nodes."))
+
+        Some(format!("Function {name} {why}, so it would run in a session between nodes."))
     }
 }
 

@@ -4,9 +4,9 @@
 use std::ffi::{CString, c_void};
 use std::ptr::null_mut;
 
-use pg::walk::{Step, walk_expression};
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::walk::{Step, walk_expression};
 use pg::{Report, syscache};
 use pgrx::PgRelation;
 use pgrx::pg_sys::Oid;
@@ -129,17 +129,19 @@ pub(super) const UNSTABLE_CAST: &str =
 pub(super) unsafe fn has_unstable_cast(expression: *mut pg_sys::Node) -> bool {
     // SAFETY: the node is part of a transformed expression, and the cast follows its tag.
     unsafe {
-        walk_expression(expression, |node, tag| { if tag == pg_sys::NodeTag::T_CoerceViaIO {
-            let printed = pg_sys::getBaseType(pg_sys::exprType(
-                (*node.cast::<pg_sys::CoerceViaIO>()).arg.cast(),
-            ));
-            if [pg_sys::BYTEAOID, pg_sys::FLOAT4OID, pg_sys::FLOAT8OID].contains(&printed)
-                || pg_sys::TypeCategory(printed) as u8 == pg_sys::TYPCATEGORY_GEOMETRIC
-            {
-                return Step::Found;
+        walk_expression(expression, |node, tag| {
+            if tag == pg_sys::NodeTag::T_CoerceViaIO {
+                let printed = pg_sys::getBaseType(pg_sys::exprType(
+                    (*node.cast::<pg_sys::CoerceViaIO>()).arg.cast(),
+                ));
+                if [pg_sys::BYTEAOID, pg_sys::FLOAT4OID, pg_sys::FLOAT8OID].contains(&printed)
+                    || pg_sys::TypeCategory(printed) as u8 == pg_sys::TYPCATEGORY_GEOMETRIC
+                {
+                    return Step::Found;
+                }
             }
-        }
-        Step::found_if(casts_between_object_and_number(node)) })
+            Step::found_if(casts_between_object_and_number(node))
+        })
     }
 }
 

@@ -9,8 +9,8 @@ use std::ffi::{CStr, c_char, c_void};
 
 use cluster::sharding::Share;
 use fdw::node_statement;
-use pg::walk::{Step, walk_tree};
 use pg::lists::entry_at;
+use pg::walk::{Step, walk_tree};
 use pg::{Report, compat, lists};
 use pgrx::PgRelation;
 use pgrx::prelude::*;

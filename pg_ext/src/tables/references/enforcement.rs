@@ -14,7 +14,7 @@ use super::key::{Action, End, ForeignKey};
 use super::lookup::{Values, find_keys, find_referenced_keys, without_nulls};
 use super::pending::{Batch, Change, forget, has_action_to_come, references, take};
 use super::violation::{
-    not_present, referenced_before_action, reused_under_two_keys, still_referenced,
+    not_present, referenced_before_action, restricted, reused_under_two_keys, still_referenced,
 };
 
 /// Values of rows that reference others, or were referenced.
@@ -145,7 +145,7 @@ fn check_gone(key: &ForeignKey, values: &[Values], is_restricted: bool) -> Resul
     let referenced: Vec<&Values> = pick(&values, &referenced);
     let Some(first) = referenced.first() else { return Ok(()) };
     if is_restricted {
-        return Err(still_referenced(key, first));
+        return Err(restricted(key, first));
     }
     // Another row may have taken the key, or the same in another partition.
     let there = find_keys(key, End::Referenced, End::Referenced, &referenced)?;

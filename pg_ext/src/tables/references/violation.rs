@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::ffi::{CString, c_int};
 
-use pg::compat::raw;
+use pg::compat::{RESTRICT_VIOLATION, raw};
 use pg::syscache::{relation_name, schema_name_of};
 use pg::{Report, privileges};
 use pgrx::prelude::*;
@@ -32,6 +32,13 @@ pub fn still_referenced(key: &ForeignKey, values: &[String]) -> Report {
     );
     let end = format!("is still referenced from table \"{referencing}\"");
     violation(key, message).detail(detail(key, End::Referenced, values, &end))
+}
+
+/// The error for deleting or changing a key that is referenced under RESTRICT.
+pub fn restricted(key: &ForeignKey, values: &[String]) -> Report {
+    let mut report = still_referenced(key, values);
+    report.code = RESTRICT_VIOLATION;
+    report
 }
 
 /// The error for a key that is partly NULL under MATCH FULL.
