@@ -246,6 +246,8 @@ pub enum TableLock {
     Share,
     /// The mode that CREATE TRIGGER takes.
     ShareRowExclusive,
+    /// The mode that also blocks row locks. Nodes before log version 3 cannot read it.
+    Exclusive,
     /// The mode that also blocks readers.
     AccessExclusive,
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use cluster::TableId;
 use cluster::ddl::{Coverage, Locks, NodeCommand, TableLock};
+use cluster::metadata::LogVersion;
 use fdw::session;
 use pg::wait::{WaitEvent, pause};
 use pg::{Report, compat, locks, privileges, transaction};
@@ -18,6 +19,7 @@ use pgrx::prelude::*;
 
 use super::participants;
 use crate::catalog::registry;
+use crate::node::serving::all_have;
 use crate::rpc::peers;
 use crate::txn::snapshot;
 
@@ -48,9 +50,15 @@ pub unsafe fn lock_of(statement: *mut pg_sys::Node, coverage: &Coverage) -> Opti
             _ => pg_sys::AccessExclusiveLock as i32,
         }
     };
-    [TableLock::AccessExclusive, TableLock::ShareRowExclusive, TableLock::Share]
-        .into_iter()
-        .find(|lock| mode_of(*lock) <= mode)
+    [
+        TableLock::AccessExclusive,
+        TableLock::Exclusive,
+        TableLock::ShareRowExclusive,
+        TableLock::Share,
+    ]
+    .into_iter()
+    .filter(|lock| *lock != TableLock::Exclusive || all_have(LogVersion(3)))
+    .find(|lock| mode_of(*lock) <= mode)
 }
 
 /// Locks the parents of a sharded table everywhere; nothing for other tables, or if the user
@@ -172,6 +180,7 @@ fn mode_of(lock: TableLock) -> pg_sys::LOCKMODE {
     let mode = match lock {
         TableLock::Share => pg_sys::ShareLock,
         TableLock::ShareRowExclusive => pg_sys::ShareRowExclusiveLock,
+        TableLock::Exclusive => pg_sys::ExclusiveLock,
         TableLock::AccessExclusive => pg_sys::AccessExclusiveLock,
     };
     mode as pg_sys::LOCKMODE

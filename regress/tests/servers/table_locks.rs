@@ -84,9 +84,16 @@ fn lock_table_waits_for_a_writer_of_another_node_without_a_deadlock() -> anyhow:
     let (writer, watcher) = (cluster.session(2)?, cluster.superuser(2)?);
     writer.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
     let (remote, local) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?);
-    for mode in ["SHARE", "EXCLUSIVE", "ACCESS EXCLUSIVE"] {
+    let write = format!("BEGIN; INSERT INTO t VALUES ({local})");
+    let lock_row = format!("{write}; COMMIT; BEGIN; SELECT FROM t WHERE id = {local} FOR UPDATE");
+    for (mode, beginning) in [
+        ("SHARE", &write),
+        ("EXCLUSIVE", &write),
+        ("EXCLUSIVE", &lock_row),
+        ("ACCESS EXCLUSIVE", &write),
+    ] {
         writer.run("DELETE FROM t")?;
-        writer.run(&format!("BEGIN; INSERT INTO t VALUES ({local})"))?;
+        writer.run(beginning)?;
         let locker = cluster.session(1)?;
         let locker = std::thread::spawn(move || {
             locker.run(&format!("BEGIN; LOCK t IN {mode} MODE"))?;
