@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use regress::{Moment, Session, TestCluster, eventually};
 
-use crate::waiting::{beside, code_of, until};
+use crate::waiting::{beside, code_of, until_within};
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -42,11 +42,12 @@ fn behind_change(cluster: &TestCluster, open: &str, waiting: &str) -> anyhow::Re
     first.run(&format!("BEGIN; {open}"))?;
     let waiting = waiting.to_owned();
     let running = thread::spawn(move || second.run(&waiting));
-    until(
+    until_within(
         &admin,
         &format!(
             "wait_event_type IN ('Lock', 'Extension') FROM pg_stat_activity WHERE pid = {pid}"
         ),
+        BOUND,
     )?;
     first.run("COMMIT")?;
     running.join().expect("the session's thread")
@@ -126,7 +127,7 @@ fn during_second_phase(
     thread::scope(|scope| {
         let creating = scope.spawn(move || creator.run(create));
         second_phase.wait(BOUND)?;
-        until(&cluster.session(2)?, "to_regclass('t') IS NOT NULL")?;
+        until_within(&cluster.session(2)?, "to_regclass('t') IS NOT NULL", BOUND)?;
         let running = scope.spawn(move || session.run(statement));
         eventually(has_begun, BOUND, || {
             Ok((creating.is_finished() || admin.value(has_begun)? == "t").then_some(()))
@@ -188,7 +189,7 @@ fn a_node_that_copies_the_tables_of_a_log_gets_those_that_it_has_missed() -> any
     // The name holds up the node's schema changes.
     cluster.session(3)?.run("CREATE TABLE t ()")?;
     cluster.on_node("stop", 3)?;
-    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    until_within(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3", BOUND)?;
     session.run(WITH_LOG)?;
     // These are more bytes than a log keeps for a node that is down.
     for id in 0..26 {

@@ -6,7 +6,12 @@ use regress::{PausedProcess, Session, TestCluster, eventually};
 
 /// Waits until `SELECT condition` is true.
 pub fn until(session: &Session, condition: &str) -> anyhow::Result<()> {
-    eventually(condition, Duration::from_secs(150), || {
+    until_within(session, condition, Duration::from_secs(90))
+}
+
+/// Waits until `SELECT condition` is true, with a timeout of the caller's.
+pub fn until_within(session: &Session, condition: &str, timeout: Duration) -> anyhow::Result<()> {
+    eventually(condition, timeout, || {
         Ok((session.value(&format!("SELECT {condition}"))? == "t").then_some(()))
     })
 }
