@@ -72,7 +72,7 @@ pub struct Options {
     /// How often each workload runs on each system [default: 2, with --quick 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub repetitions: Option<u32>,
-    /// Seconds of one pgbench run [default: 2, with --quick 1]
+    /// Seconds of one pgbench run [default: 5, with --quick 1]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u32).range(1..))]
     pub seconds: Option<u32>,
     /// Instead of that, transactions of one pgbench run, all clients together: for a busy machine
@@ -113,7 +113,7 @@ impl Options {
 
     /// Of one pgbench run.
     pub fn length(&self) -> Length {
-        let seconds = self.seconds.unwrap_or(if self.quick { 1 } else { 2 });
+        let seconds = self.seconds.unwrap_or(if self.quick { 1 } else { 5 });
         Length { seconds, transactions: self.transactions }
     }
 

@@ -24,7 +24,7 @@ pub fn reading() -> Vec<Workload> {
         report(
             "join_apart_grouped",
             "groups of a join of events with accounts by other columns than the distribution columns",
-            "SELECT grp, count(*), sum(val + balance)::real FROM events JOIN accounts ON cust = item GROUP BY grp",
+            "SELECT grp, count(*), sum(val + balance)::numeric(20,2) FROM events JOIN accounts ON cust = item GROUP BY grp",
         ),
         report(
             "count_distinct",
