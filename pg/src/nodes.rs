@@ -1,8 +1,6 @@
 //! Nodes of PostgreSQL's trees.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::lists::cells;

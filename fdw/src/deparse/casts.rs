@@ -3,8 +3,6 @@
 //! PostgreSQL's printer leaves an implicit cast out where the parser would put it in again: at the top, and below
 //! another cast. That no longer holds once a function is inlined, a CASE folded or a domain removed.
 
-use std::ffi::c_void;
-
 use pg::length_checks::{has_length_check, is_length_check};
 use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::CoercionForm::{

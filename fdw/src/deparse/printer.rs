@@ -5,7 +5,7 @@
 //! the one kind whose column names PostgreSQL takes as they are given.
 #![allow(unsafe_code)]
 
-use std::ffi::{CString, c_void};
+use std::ffi::CString;
 use std::ptr::null_mut;
 
 use pg::attributes::{Attribute, attributes};

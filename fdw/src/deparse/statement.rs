@@ -1,7 +1,6 @@
 //! A whole statement as SQL for another node.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::length_checks::has_length_check;

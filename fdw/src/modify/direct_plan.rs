@@ -5,7 +5,6 @@
 //! WITH CHECK OPTION or transition tables.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::attributes::attributes;

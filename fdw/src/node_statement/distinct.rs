@@ -2,9 +2,6 @@
 //! looks at how often a row is there.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-use std::ptr::null_mut;
-
 use pg::compat::Clauses;
 use pg::lists::cells;
 use pg::walk::{Step, walk_expression};

@@ -4,13 +4,11 @@
 //! what functions run.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::lists::cells;
 use pg::nodes::has_parameter;
 use pg::walk::for_each_query;
 use pg::{Error, callback, compat};
-use pgrx::pg_sys::{self, Node, NodeTag, Query};
+use pgrx::pg_sys::{self, Query};
 
 use super::apart::Apart;
 use crate::cluster_map;

@@ -5,9 +5,6 @@
 //! array of parameters, and ignores those that are NULL.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-use std::ptr::null_mut;
-
 use cluster::NodeId;
 use pg::lists::{cells, list_of};
 use pg::nodes::{is_parameter, parameter, type_of};

@@ -4,7 +4,6 @@
 //! columns after it differently.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::compat;

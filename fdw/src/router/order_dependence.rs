@@ -2,13 +2,12 @@
 //!
 //! The copies of a replicated table have different orders, so each node would get a result of its own.
 
-use std::ffi::{CStr, c_void};
-use std::ptr::null_mut;
+use std::ffi::CStr;
 
 use pg::compat::Clauses;
 use pg::lists::cells;
 use pg::walk::{Step, walk_expression};
-use pgrx::pg_sys::{self, Aggref, Node, NodeTag};
+use pgrx::pg_sys::{self, Aggref, NodeTag};
 
 use super::levels::{Level, Levels};
 use crate::shippable::is_extreme;

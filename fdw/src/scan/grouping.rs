@@ -10,7 +10,6 @@
 //! projection.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::compat::{Clause, Clauses};

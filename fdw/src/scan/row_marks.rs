@@ -9,7 +9,6 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::ffi::c_void;
 
 use pg::callback;
 use pg::lists::cells;

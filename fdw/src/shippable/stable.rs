@@ -2,7 +2,7 @@
 //! settings.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_void};
+use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use pg::functions::calls_any;

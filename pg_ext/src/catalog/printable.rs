@@ -1,7 +1,5 @@
 //! Expressions that PostgreSQL prints with another meaning, so that no definition can take them to another node.
 
-use std::ffi::c_void;
-
 use fdw::router::{Levels, misprinted_name};
 use pg::lists::cells;
 use pg::relation::printed_name;

@@ -2,7 +2,6 @@
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
-use std::ffi::c_void;
 
 use cluster::ddl::ObjectAddress;
 use fdw::{base_type, is_stored_as_oid};

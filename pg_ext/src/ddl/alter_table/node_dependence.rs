@@ -2,8 +2,6 @@
 //! an expression for each row. Of PostgreSQL's functions only those pass that are known to.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::functions::node_calls;
 use pg::strings::text_of;
 use pg::walk::{Step, walk_expression};

@@ -1,7 +1,7 @@
 //! Tables that are sharded by an expression. Their distribution columns are those that it reads.
 #![allow(unsafe_code)]
 
-use std::ffi::{CString, c_void};
+use std::ffi::CString;
 use std::ptr::null_mut;
 
 use pg::lists::cells;

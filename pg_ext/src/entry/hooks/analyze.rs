@@ -5,7 +5,7 @@
 //! so the check on the leaf is left out there.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_char, c_void};
+use std::ffi::{CStr, c_char};
 
 use cluster::sharding::Share;
 use fdw::node_statement;

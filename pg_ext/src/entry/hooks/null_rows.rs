@@ -1,7 +1,6 @@
 //! `key IS NULL` is also true of a composite value whose fields are all null. PostgreSQL overlooks that when it prunes
 //! partitions, and reads only that of the null value. So such a test is hidden from it.
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::walk::{Step, walk_expression};
