@@ -1,8 +1,10 @@
-//! PostgreSQL's tree walkers, with a closure in place of a C function and its untyped context.
+//! PostgreSQL's tree walkers and mutators, with a closure in place of a C function and its untyped context.
 
 use std::ffi::c_void;
 
 use pgrx::pg_sys::{self, Node, NodeTag};
+
+use crate::compat::mutate_expression;
 
 /// How a walk goes on after a node.
 #[derive(Clone, Copy)]
@@ -97,4 +99,32 @@ unsafe fn step(node: *mut Node, walk: &mut Walk<'_>) -> bool {
 unsafe extern "C-unwind" fn walker(node: *mut Node, walk: *mut c_void) -> bool {
     // SAFETY: PostgreSQL passes null or a valid node, and the context that `step` has given it.
     unsafe { step(node, &mut *walk.cast()) }
+}
+
+type Replace<'a> = &'a mut dyn FnMut(*mut Node, NodeTag) -> Option<*mut Node>;
+
+/// A copy of an expression in which each node for which `replace` returns one is replaced as a whole. The queries of
+/// sub-selects are shared with the original.
+///
+/// # Safety
+/// `node` is null or valid, and so is what `replace` returns.
+#[allow(unsafe_code)]
+pub unsafe fn replace_nodes(
+    node: *mut Node,
+    mut replace: impl FnMut(*mut Node, NodeTag) -> Option<*mut Node>,
+) -> *mut Node {
+    let mut replace: Replace<'_> = &mut replace;
+    // SAFETY: `node` is null or valid, and `replace` outlives the call.
+    unsafe { mutator(node, (&raw mut replace).cast()) }
+}
+
+#[allow(unsafe_code)]
+#[pgrx::pg_guard]
+unsafe extern "C-unwind" fn mutator(node: *mut Node, replace: *mut c_void) -> *mut Node {
+    // SAFETY: PostgreSQL passes null or a valid node, and the context that `replace_nodes` has given it.
+    unsafe {
+        let Some(tag) = node.as_ref().map(|node| node.type_) else { return node };
+        let replaced = (*replace.cast::<Replace<'_>>())(node, tag);
+        replaced.unwrap_or_else(|| mutate_expression(node, mutator, replace))
+    }
 }

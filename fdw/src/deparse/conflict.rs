@@ -6,14 +6,14 @@
 //! on the remote side.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString, c_char, c_void};
+use std::ffi::{CStr, CString, c_char};
 use std::ptr::null_mut;
 
 use pg::compat;
 use pg::lists::{cells, ints, oids};
 use pg::nodes::{has_placeholder, make_node};
 use pg::strings::{bytes_of, name_of, quote_identifier, string_node};
-use pg::walk::{Step, walk_expression};
+use pg::walk::{Step, replace_nodes, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;
@@ -213,7 +213,7 @@ impl Printer<'_> {
                     pg_sys::deparse_expression(value, self.context, true, false)
                 }));
             }
-            let copy = fixed_to_parameters(copy, (self.parameters as *mut Parameters).cast());
+            let copy = fixed_to_parameters(copy, self.parameters);
             // A column as it is needs no operator, and may be of any type.
             if (*copy).type_ != NodeTag::T_Var {
                 let both = pg_sys::bms_add_member(pg_sys::bms_make_singleton(1), 2);
@@ -243,25 +243,17 @@ unsafe fn renumber(node: *mut Node, tag: NodeTag, target: i32) -> Step {
 }
 
 /// Copies an expression with everything that is the same for all rows taken out.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn fixed_to_parameters(
-    node: *mut Node,
-    context: *mut c_void,
-) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: valid nodes of our own copy; `context` is the clause's Parameters.
+unsafe fn fixed_to_parameters(expression: *mut Node, parameters: &mut Parameters) -> *mut Node {
+    // SAFETY: `expression` is valid and our own copy.
     unsafe {
-        if is_value((*node).type_)
-            && !pg_sys::contain_var_clause(node)
-            && !pg_sys::contain_volatile_functions(node)
-            && !pg_sys::contain_subplans(node)
-            && !has_placeholder(node)
-        {
-            return (*context.cast::<Parameters>()).value(node);
-        }
-        compat::mutate_expression(node, fixed_to_parameters, context)
+        replace_nodes(expression, |node, tag| {
+            let is_fixed = is_value(tag)
+                && !pg_sys::contain_var_clause(node)
+                && !pg_sys::contain_volatile_functions(node)
+                && !pg_sys::contain_subplans(node)
+                && !has_placeholder(node);
+            is_fixed.then(|| parameters.value(node))
+        })
     }
 }
 

@@ -9,13 +9,13 @@
 //! Each such subquery is a query of its own, which the nodes answer for their partitions.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::Error;
-use pg::compat::{self, Clause, Clauses};
+use pg::compat::{Clause, Clauses};
 use pg::lists::{cells, list_of};
 use pg::nodes::{make_node, type_of};
+use pg::walk::replace_nodes;
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType};
 
 use super::correlated::{Groups, add_entry, select, selects_in};
@@ -138,7 +138,7 @@ unsafe fn conditions(inner: *mut Query) -> (Vec<*mut Node>, Vec<*mut Node>) {
 unsafe fn is_met(around: *mut Query, comparisons: &[*mut Node]) -> *mut Node {
     // SAFETY: valid queries and conditions; copies.
     unsafe {
-        let linking = comparisons.iter().map(|part| swap_levels(*part, null_mut()));
+        let linking = comparisons.iter().map(|part| swap_levels(*part));
         let linking = list_of(linking.collect::<Vec<_>>());
         let tables: Vec<_> = cells::<Node>((*(*around).jointree).fromlist).collect();
         exists(around, &tables, linking)
@@ -146,22 +146,14 @@ unsafe fn is_met(around: *mut Query, comparisons: &[*mut Node]) -> *mut Node {
 }
 
 /// Columns of the sub-select's tables become those of the query around, and the other way round.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn swap_levels(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: the cast follows the tag.
+unsafe fn swap_levels(condition: *mut Node) -> *mut Node {
+    // SAFETY: `condition` is valid, and only Vars are repointed.
     unsafe {
-        if let Some(column) = ColumnRef::of(node) {
-            if let Some(inner) = column.at(0) {
-                return repointed(node, 1, inner.entry);
-            }
-            if let Some(outer) = column.at(1) {
-                return repointed(node, 0, outer.entry);
-            }
-        }
-        compat::mutate_expression(node, swap_levels, context)
+        replace_nodes(condition, |node, _| {
+            let column = ColumnRef::of(node)?;
+            let inner = column.at(0).map(|inner| repointed(node, 1, inner.entry));
+            inner.or_else(|| column.at(1).map(|outer| repointed(node, 0, outer.entry)))
+        })
     }
 }
 
@@ -211,11 +203,6 @@ unsafe fn try_split_matching(
     }
 }
 
-/// The columns that comparisons read, which become those of a subquery.
-struct Read {
-    columns: Vec<*mut Node>,
-}
-
 /// Has an EXISTS read what was asked for once.
 unsafe fn rewrite_exists(around: *mut Query, link: *mut SubLink) -> Result<bool, Error> {
     // SAFETY: a sub-select of the caller's copy; new nodes are allocated here.
@@ -225,14 +212,14 @@ unsafe fn rewrite_exists(around: *mut Query, link: *mut SubLink) -> Result<bool,
             return Ok(false);
         }
         let (own, comparisons) = conditions(inner);
-        let mut read = Read { columns: Vec::new() };
-        let kept = comparisons.iter().map(|part| collect(*part, (&raw mut read).cast()));
+        let mut read = Vec::new();
+        let kept = comparisons.iter().map(|part| collect(*part, &mut read));
         let kept = list_of(kept.collect::<Vec<_>>());
         let is_ordinary = |it: &*mut Node| OwnColumn::of(*it).is_some_and(OwnColumn::is_ordinary);
-        if read.columns.is_empty() || !read.columns.iter().all(is_ordinary) {
+        if read.is_empty() || !read.iter().all(is_ordinary) {
             return Ok(false);
         }
-        let asked = select(inner, own, &read.columns, 0);
+        let asked = select(inner, own, &read, 0);
         if comparisons.iter().all(|comparison| is_equality(*comparison)) {
             return_each_once(asked);
         }
@@ -278,25 +265,20 @@ unsafe fn rewrite_in(link: *mut SubLink) -> Result<bool, Error> {
     }
 }
 
-/// Columns of the sub-select's tables become those of the one subquery that it reads.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn collect(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: the cast follows the tag; `context` is the Read of `rewrite_exists`.
+/// Columns of the sub-select's tables become those of the one subquery that it reads, and are added to `columns`.
+unsafe fn collect(condition: *mut Node, columns: &mut Vec<*mut Node>) -> *mut Node {
+    // SAFETY: `condition` and `columns` are valid expressions.
     unsafe {
-        if OwnColumn::of(node).is_some() {
-            let columns = &mut (*context.cast::<Read>()).columns;
+        replace_nodes(condition, |node, _| {
+            OwnColumn::of(node)?;
             let known = columns.iter().position(|c| pg_sys::equal((*c).cast(), node.cast()));
             let at = known.unwrap_or_else(|| {
                 columns.push(node);
                 columns.len() - 1
             });
             let (kind, modifier, collation) = type_of(node);
-            return pg_sys::makeVar(1, at as i16 + 1, kind, modifier, collation, 0).cast();
-        }
-        compat::mutate_expression(node, collect, context)
+            Some(pg_sys::makeVar(1, at as i16 + 1, kind, modifier, collation, 0).cast())
+        })
     }
 }
 

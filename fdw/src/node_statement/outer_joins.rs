@@ -6,13 +6,14 @@
 //! `SELECT … FROM sharded WHERE EXISTS (SELECT FROM replicated WHERE condition)`.
 #![allow(unsafe_code)]
 
-use std::ffi::{c_char, c_void};
+use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, entry_at};
 use pg::nodes::make_node;
+use pg::walk::replace_nodes;
 use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
 use super::query_checks::{
@@ -365,22 +366,10 @@ unsafe fn members_of(at: *mut Node, members: &mut Vec<i32>) {
 
 /// A copy of a condition as it stands in a sub-select: the table is number 1 of the query around.
 unsafe fn from_outside(condition: *mut Node, index: i32) -> *mut Node {
-    let mut index = index;
-    // SAFETY: the caller's copy; the index comes back as the context.
-    unsafe { move_out(condition, (&raw mut index).cast()) }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn move_out(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the index of `from_outside`.
+    // SAFETY: `condition` is valid, and only Vars are repointed.
     unsafe {
-        let index = *context.cast::<i32>() as u32;
-        if OwnColumn::of(node).is_some_and(|column| column.entry == index) {
-            return repointed(node, 1, 1);
-        }
-        compat::mutate_expression(node, move_out, context)
+        replace_nodes(condition, |node, _| {
+            (OwnColumn::of(node)?.entry == index as u32).then(|| repointed(node, 1, 1))
+        })
     }
 }

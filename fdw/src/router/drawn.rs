@@ -5,12 +5,12 @@
 //! as with ON CONFLICT, they are lost.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_void};
+use std::ffi::CStr;
 
-use pg::compat;
 use pg::lists::{cells, entry_at};
 use pg::nodes::depends_on_rows;
 use pg::strings::string_node;
+use pg::walk::replace_nodes;
 use pgrx::pg_sys::{self, CmdType, FuncExpr, Node, NodeTag, Query};
 
 use super::merge::{actions, add_columns_of, add_output, select_from_source};
@@ -49,8 +49,7 @@ pub unsafe fn draw_with_source(query: *mut Query, source: u32) {
         for action in actions(query).filter(|a| (**a).commandType == CmdType::CMD_INSERT) {
             let before = drawn.calls.len();
             for output in cells::<pg_sys::TargetEntry>((*action).targetList) {
-                (*output).expr =
-                    replace_drawing_calls((*output).expr.cast(), (&raw mut drawn).cast()).cast();
+                (*output).expr = replace_drawing_calls((*output).expr.cast(), &mut drawn).cast();
             }
             if drawn.calls.len() > before {
                 // A call may fill an identity column, which PostgreSQL has already checked.
@@ -74,28 +73,18 @@ pub unsafe fn draw_with_source(query: *mut Query, source: u32) {
     }
 }
 
-/// Puts columns of the source in place of calls that draw values: a mutator.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn replace_drawing_calls(
-    node: *mut Node,
-    context: *mut c_void,
-) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tags; `context` is the Drawn of the caller.
+/// Puts columns of the source in place of calls that draw values.
+unsafe fn replace_drawing_calls(expression: *mut Node, drawn: &mut Drawn) -> *mut Node {
+    // SAFETY: `expression` is valid; the cast follows the tag.
     unsafe {
-        if (*node).type_ == NodeTag::T_Query {
-            return node;
-        }
-        if (*node).type_ != NodeTag::T_FuncExpr || !draws(node.cast()) {
-            return compat::mutate_expression(node, replace_drawing_calls, context);
-        }
-        let drawn = &mut *context.cast::<Drawn>();
-        drawn.calls.push(node);
-        let number = drawn.columns + drawn.calls.len() as i16;
-        let (kind, collation) = (pg_sys::exprType(node), pg_sys::exprCollation(node));
-        pg_sys::makeVar(drawn.source, number, kind, -1, collation, 0).cast()
+        replace_nodes(expression, |node, tag| {
+            (tag == NodeTag::T_FuncExpr && draws(node.cast())).then(|| {
+                drawn.calls.push(node);
+                let number = drawn.columns + drawn.calls.len() as i16;
+                let (kind, collation) = (pg_sys::exprType(node), pg_sys::exprCollation(node));
+                pg_sys::makeVar(drawn.source, number, kind, -1, collation, 0).cast()
+            })
+        })
     }
 }
 

@@ -7,12 +7,11 @@
 //! and no column that it reads is assigned. For an INSERT it is checked here, where the values are known.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::length_checks::spell_out_length_checks;
 use pg::lists::{cells, entry_at};
 use pg::nodes::{depends_on_rows, type_of};
 use pg::strings::{string_node, text_of};
+use pg::walk::replace_nodes;
 use pg::{Error, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
@@ -91,9 +90,13 @@ unsafe fn may_leak(levels: &Levels, at: usize, expression: *mut Node) -> bool {
         if expression.is_null() {
             return false;
         }
-        let expression = without_aggregates(expression, std::ptr::null_mut());
+        // Aggregates are computed after all conditions on rows.
+        let expression = replace_nodes(expression, |node, tag| {
+            matches!(tag, NodeTag::T_Aggref | NodeTag::T_GroupingFunc).then(|| null_like(node))
+        });
         // PostgreSQL counts only columns of the expression's own query, which those of LATERAL become later.
-        if pg_sys::contain_leaked_vars(without_levels(expression, std::ptr::null_mut())) {
+        let as_own = |node: *mut Node, _| ColumnRef::of(node).map(|_| repointed(node, 0, 1));
+        if pg_sys::contain_leaked_vars(replace_nodes(expression, as_own)) {
             return true;
         }
         let mut around = (0..).zip(levels.outwards(at));
@@ -119,30 +122,12 @@ unsafe fn may_leak_below_joins(levels: &Levels, at: usize) -> bool {
     }
 }
 
-/// A copy of an expression with nulls for its aggregates, which are computed after all conditions on rows: a mutator.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn without_aggregates(node: *mut Node, context: *mut c_void) -> *mut Node {
-    // SAFETY: the mutator passes null or valid nodes, and leaves queries as they are.
+/// A null of an expression's type.
+unsafe fn null_like(expression: *mut Node) -> *mut Node {
+    // SAFETY: `expression` is valid.
     unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            Some(NodeTag::T_Aggref | NodeTag::T_GroupingFunc) => {
-                let (kind, modifier, collation) = type_of(node);
-                pg_sys::makeNullConst(kind, modifier, collation).cast()
-            }
-            _ => compat::mutate_expression(node, without_aggregates, context),
-        }
-    }
-}
-
-/// A copy of an expression in which all columns outside of sub-selects look like those of its own query: a mutator.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn without_levels(node: *mut Node, context: *mut c_void) -> *mut Node {
-    // SAFETY: the mutator passes null or valid nodes, and leaves queries as they are.
-    unsafe {
-        match ColumnRef::of(node) {
-            Some(_) => repointed(node, 0, 1),
-            None => compat::mutate_expression(node, without_levels, context),
-        }
+        let (kind, modifier, collation) = type_of(expression);
+        pg_sys::makeNullConst(kind, modifier, collation).cast()
     }
 }
 
@@ -436,8 +421,8 @@ unsafe fn guard(
             pg_sys::copyObjectImpl((*option).qual.cast()).cast()
         } else {
             let keeps_others = command == CmdType::CMD_UPDATE;
-            let mut values = Values { target, list: (*action).targetList, keeps_others };
-            substitute((*option).qual.cast(), (&raw mut values).cast())
+            let values = Values { target, list: (*action).targetList, keeps_others };
+            substitute((*option).qual.cast(), &values)
         };
         spell_out_length_checks(condition);
         let name = |name: *const std::ffi::c_char| {
@@ -612,12 +597,12 @@ unsafe fn check_of_values(
         {
             return refuse("a check of new rows cannot be made on another node");
         }
-        let mut values = Values {
+        let values = Values {
             target: (*query).resultRelation,
             list: (*query).targetList,
             keeps_others: false,
         };
-        let condition = substitute((*option).qual.cast(), (&raw mut values).cast());
+        let condition = substitute((*option).qual.cast(), &values);
         if depends_on_rows(condition) || pg_sys::contain_volatile_functions(condition) {
             return refuse("a check of new rows cannot be made on another node");
         }
@@ -628,29 +613,19 @@ unsafe fn check_of_values(
 }
 
 /// Puts the values of the new row in place of its columns.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn substitute(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the `Values` of the caller.
+unsafe fn substitute(condition: *mut Node, values: &Values) -> *mut Node {
+    let is_of_row = |it: &OwnColumn| it.entry == values.target as u32 && it.is_ordinary();
+    // SAFETY: `condition` is valid, and the list of `values` holds TargetEntries.
     unsafe {
-        let values = &*context.cast::<Values>();
-        if let Some(column) = OwnColumn::of(node)
-            && column.entry == values.target as u32
-            && column.is_ordinary()
-        {
+        replace_nodes(condition, |node, _| {
+            let column = OwnColumn::of(node).filter(is_of_row)?;
             let value = cells::<pg_sys::TargetEntry>(values.list)
                 .find(|entry| (**entry).resno == column.number && !(**entry).resjunk);
-            return match value {
+            Some(match value {
                 Some(entry) => pg_sys::copyObjectImpl((*entry).expr.cast()).cast(),
                 None if values.keeps_others => pg_sys::copyObjectImpl(node.cast()).cast(),
-                None => {
-                    let (kind, modifier, collation) = type_of(node);
-                    pg_sys::makeNullConst(kind, modifier, collation).cast()
-                }
-            };
-        }
-        compat::mutate_expression(node, substitute, context)
+                None => null_like(node),
+            })
+        })
     }
 }

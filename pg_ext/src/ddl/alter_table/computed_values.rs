@@ -7,17 +7,17 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::ffi::{CString, c_void};
+use std::ffi::CString;
 use std::ptr::null_mut;
 
 use cluster::ddl::{ComputedValue, ObjectAddress};
 use cluster::identifier::quote_identifier;
 use fdw::{TransmissionModes, is_stored_as_oid};
-use pg::compat::{mutate_expression, owns_relation};
+use pg::compat::owns_relation;
 use pg::lists::{cells, list_of};
 use pg::relation::{qualified_name, relation_of};
 use pg::strings::text_of;
-use pg::walk::{Step, walk_expression};
+use pg::walk::{Step, replace_nodes, walk_expression};
 use pg::{Report, functions, length_checks, nodes};
 use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid};
 use pgrx::prelude::*;
@@ -106,7 +106,7 @@ pub unsafe fn compute(
             let Some(expression) = expression else { continue };
             let expression =
                 functions::spell_out_defaults(pg_sys::copyObjectImpl(expression.cast()).cast());
-            let folded = fold(expression, null_mut());
+            let folded = replace_nodes(expression, |node, _| fold(node));
             add_used(folded, &mut values.used);
             let reason = node_dependence::node_dependence(folded);
             let of_each_node = reason.map(|reason| NodeDependent { column: name.clone(), reason });
@@ -262,27 +262,22 @@ unsafe fn analyse_using(
     }
 }
 
-/// Copies an expression, with constants for the largest parts that depend on the session but not on the row.
-#[pg_guard]
-unsafe extern "C-unwind" fn fold(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: PostgreSQL passes valid nodes. The planner gets a copy.
+/// The constant for a part of an expression that depends on the session but not on the row.
+unsafe fn fold(node: *mut Node) -> Option<*mut Node> {
+    // SAFETY: `node` is valid. The planner gets a copy.
     unsafe {
-        if may_become_constant(node) {
-            let planned = pg_sys::expression_planner(pg_sys::copyObjectImpl(node.cast()).cast());
-            // Only the planned expression contains the bodies of SQL functions.
-            let is_of_session = pg_sys::contain_mutable_functions(node)
-                || pg_sys::contain_mutable_functions(planned.cast())
-                || has_oid(node);
-            if is_of_session && !pg_sys::contain_volatile_functions(planned.cast()) {
-                let (kind, modifier) = (pg_sys::exprType(node), pg_sys::exprTypmod(node));
-                let collation = pg_sys::exprCollation(node);
-                return pg_sys::evaluate_expr(planned, kind, modifier, collation).cast();
-            }
+        if !may_become_constant(node) {
+            return None;
         }
-        mutate_expression(node, fold, context)
+        let planned = pg_sys::expression_planner(pg_sys::copyObjectImpl(node.cast()).cast());
+        // Only the planned expression contains the bodies of SQL functions.
+        let is_of_session = pg_sys::contain_mutable_functions(node)
+            || pg_sys::contain_mutable_functions(planned.cast())
+            || has_oid(node);
+        (is_of_session && !pg_sys::contain_volatile_functions(planned.cast())).then(|| {
+            let (kind, modifier) = (pg_sys::exprType(node), pg_sys::exprTypmod(node));
+            pg_sys::evaluate_expr(planned, kind, modifier, pg_sys::exprCollation(node)).cast()
+        })
     }
 }
 
