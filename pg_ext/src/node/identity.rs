@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 use super::serving::{identities_had, note_member};
 
 thread_local! {
-    /// Read once, and again when the server is a member of a restored cluster.
+    /// Read once, and again when the server has left its cluster or is a member of a restored one.
     static IDENTITY: RefCell<Option<(u64, Rc<Identity>)>> = const { RefCell::new(None) };
 }
 
@@ -29,11 +29,6 @@ pub fn folder() -> PathBuf {
 pub fn system_identifier() -> SystemIdentifier {
     // SAFETY: the control file is in shared memory before any backend starts.
     SystemIdentifier(unsafe { pg_sys::GetSystemIdentifier() })
-}
-
-/// Drops the cached identity, so that this session checks again whether the server is a member.
-pub fn forget_identity() {
-    IDENTITY.set(None);
 }
 
 /// This server's identity, refused if it is no member.

@@ -186,10 +186,7 @@ fn leave() -> Result<(), Report> {
         }
     }
     let job = remove_node::remove_node(me, false)?;
-    let is_gone = || {
-        identity::forget_identity();
-        Ok(my_identity_if_any()?.is_none())
-    };
+    let is_gone = || Ok(my_identity_if_any()?.is_none());
     let gone = member_list::wait_for_catalogs(is_gone, "the cluster to let go of this node");
     gone.map_err(|report| {
         report.hint(format!("Job {} is at it: look at shardman.cmd_log on another node. Then run LEAVE CLUSTER again.", job.0))
