@@ -1,5 +1,4 @@
 //! Takes the DDL lock, with which every schema change begins.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 use std::rc::Weak;
@@ -30,6 +29,7 @@ pub fn check_after_wait(statement: Option<Weak<dyn CheckAfterWait>>) {
 
 /// Takes the DDL lock until the transaction ends, and waits until all participants have applied the earlier changes.
 /// That comes before anything is locked there, since those changes may need the same locks. The wait can be canceled.
+#[allow(unsafe_code)]
 pub fn lock_ddl() -> Result<(), Report> {
     if transaction::with(|change| change.is_ready) == Some(true) {
         return Ok(());
@@ -67,6 +67,7 @@ pub fn recheck_after_wait() -> Result<(), Report> {
 /// Schema changes read the catalogs by queries, so a REPEATABLE READ snapshot that lacks an earlier change would
 /// make them miss its objects. A statement that is its whole transaction goes on under READ COMMITTED then, and any
 /// other is refused. Returns whether the portal needs a new snapshot.
+#[allow(unsafe_code)]
 fn release_outdated_snapshot(after: DdlTail) -> Result<bool, Report> {
     let level = pg::transaction::isolation();
     if level <= pg_sys::XACT_READ_COMMITTED || applied::is_in_snapshot(after)? {
@@ -91,6 +92,7 @@ fn release_outdated_snapshot(after: DdlTail) -> Result<bool, Report> {
 }
 
 /// Whether the client's statement is a utility statement that runs no others.
+#[allow(unsafe_code)]
 fn is_utility_of_client() -> bool {
     use pg_sys::NodeTag::{T_CallStmt, T_DoStmt};
     // SAFETY: a portal and its statements are valid while it is active.
@@ -109,6 +111,7 @@ fn is_utility_of_client() -> bool {
 
 /// Releases the snapshot of a client's statement where a later one will do, and returns whether it did. A concurrent
 /// index build waits for all snapshots, and the changes that this statement waits for may wait for the build's table.
+#[allow(unsafe_code)]
 fn release_snapshot() -> bool {
     // SAFETY: reads variables of the backend; the snapshot that is taken off is the one that the
     // portal of the running utility statement has put there, with nothing below it.

@@ -5,7 +5,6 @@
 //! for the statement, and the statement for the change. So parents are locked first, on all nodes or
 //! on none: what cannot be had soon is given up, and tried again after a moment. Partitions follow
 //! when no statement is left that has begun.
-#![allow(unsafe_code)]
 
 use std::time::{Duration, Instant};
 
@@ -32,6 +31,7 @@ const LONGEST_TRY_MS: u32 = 400;
 ///
 /// # Safety
 /// `statement` is a valid utility statement of the kind `coverage`.
+#[allow(unsafe_code)]
 pub unsafe fn lock_of(statement: *mut pg_sys::Node, coverage: &Coverage) -> Option<TableLock> {
     use pg_sys::NodeTag::*;
     match coverage.locks() {
@@ -104,6 +104,7 @@ pub fn lock_for_lock_table(rel: pg_sys::Oid, lock: TableLock) -> Result<(), Repo
 }
 
 /// Locks a table's parent on all nodes, in attempts whose timeout grows and ends at `last_try_ms`; 0 is no limit.
+#[allow(unsafe_code)]
 fn lock_parents(
     table: TableId,
     lock: TableLock,
@@ -146,6 +147,7 @@ struct LockLimit {
     deadlock_timeout: i32,
 }
 
+#[allow(unsafe_code)]
 impl LockLimit {
     fn enter(milliseconds: u32) -> LockLimit {
         // SAFETY: the variables behind the settings, read when a wait begins.
@@ -166,6 +168,7 @@ impl LockLimit {
     }
 }
 
+#[allow(unsafe_code)]
 impl Drop for LockLimit {
     fn drop(&mut self) {
         // SAFETY: both are plain variables of this backend, which PostgreSQL reads when a wait begins.

@@ -1,5 +1,4 @@
 //! The trigger functions of replicated tables.
-#![allow(unsafe_code)]
 
 use cluster::replication::Change;
 use pg::Report;
@@ -21,6 +20,7 @@ macro_rules! trigger_function {
         function_info!($info);
 
         #[doc = $doc]
+        #[allow(unsafe_code)]
         #[unsafe(no_mangle)]
         pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
             // SAFETY: PostgreSQL calls it; no destructor is live here.
@@ -68,6 +68,7 @@ fn not_on_a_participant() -> Result<(), Report> {
     .hint("Write the replicated table in a statement of its own."))
 }
 
+#[allow(unsafe_code)]
 unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
     // SAFETY: PostgreSQL keeps `data`, its relation and its transition tables valid during the trigger's call.
     unsafe {
@@ -90,6 +91,7 @@ unsafe fn before(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
 /// # Safety
 /// `data` is PostgreSQL's own, of an AFTER STATEMENT trigger with the transition
 /// tables of its event.
+#[allow(unsafe_code)]
 unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
     // SAFETY: PostgreSQL keeps `data`, its relation and its transition tables valid during the trigger's call.
     unsafe {

@@ -1,5 +1,4 @@
 //! Writes single rows with their index entries, as PostgreSQL's logical replication does.
-#![allow(unsafe_code)]
 
 use pgrx::PgMemoryContexts;
 use std::ptr::null_mut;
@@ -26,6 +25,7 @@ pub struct RowExecutor {
     uncompressed: Vec<usize>,
 }
 
+#[allow(unsafe_code)]
 impl RowExecutor {
     /// Opens the indexes, and begins to queue AFTER triggers.
     ///

@@ -1,5 +1,4 @@
 //! Writes the rows of a copy below the executor, as PostgreSQL's logical replication does.
-#![allow(unsafe_code)]
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -42,6 +41,7 @@ pub struct TableWriter {
     inputs: Vec<Option<Input>>,
 }
 
+#[allow(unsafe_code)]
 impl TableWriter {
     /// Opens a table to write it as its owner. Fails with a transient error if the table is gone.
     pub fn open(

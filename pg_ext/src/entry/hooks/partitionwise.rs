@@ -5,7 +5,6 @@
 //! settings costs every statement several walks over all of them. What an error
 //! in planning leaves behind is put right when its (sub)transaction aborts,
 //! which is before anything else is planned.
-#![allow(unsafe_code)]
 
 use std::cell::RefCell;
 
@@ -31,6 +30,7 @@ thread_local! {
     static UNDER_WAY: RefCell<Vec<Before>> = const { RefCell::new(Vec::new()) };
 }
 
+#[allow(unsafe_code)]
 pub fn install() {
     // SAFETY: the postmaster sets the hook before any backend exists.
     unsafe {
@@ -41,6 +41,7 @@ pub fn install() {
 
 /// Keeps PostgreSQL from partitionwise plans that it gets wrong. This runs when subqueries and functions are inlined. A
 /// frame without destructors.
+#[allow(unsafe_code)]
 unsafe extern "C-unwind" fn check_key(
     root: *mut pg_sys::PlannerInfo,
     rel: *mut pg_sys::RelOptInfo,
@@ -67,6 +68,7 @@ unsafe extern "C-unwind" fn check_key(
 /// PostgreSQL assumes that the key of a row which an outer join fills with nulls is null, and matches nothing in a further join.
 ///
 /// SAFETY: `rel` is a partitioned table that is being planned.
+#[allow(unsafe_code)]
 unsafe fn has_nonstrict_key(rel: &pg_sys::RelOptInfo) -> bool {
     // SAFETY: a partitioned table has a list of expressions for each column of its key.
     unsafe {
@@ -79,6 +81,7 @@ unsafe fn has_nonstrict_key(rel: &pg_sys::RelOptInfo) -> bool {
 /// which makes keys of different partitions equal.
 ///
 /// SAFETY: `query` is being planned.
+#[allow(unsafe_code)]
 unsafe fn groups_by_another_equality(query: &pg_sys::Query) -> bool {
     // SAFETY: each clause refers to an entry of the target list.
     unsafe {
@@ -92,6 +95,7 @@ unsafe fn groups_by_another_equality(query: &pg_sys::Query) -> bool {
 }
 
 /// Switches both settings on; to be followed by [`switch_back`].
+#[allow(unsafe_code)]
 pub fn switch_on() {
     // SAFETY: only this backend's main thread uses the variables behind settings.
     unsafe {
@@ -111,6 +115,7 @@ pub fn switch_back() {
     restore(UNDER_WAY.with_borrow_mut(Vec::pop));
 }
 
+#[allow(unsafe_code)]
 fn restore(before: Option<Before>) {
     if let Some(before) = before {
         // SAFETY: only this backend's main thread uses the variables behind settings.

@@ -1,5 +1,4 @@
 //! A stream of changes from a node whose partitions have replicas here.
-#![allow(unsafe_code)]
 
 use std::ptr::null_mut;
 use std::time::Duration;
@@ -41,6 +40,7 @@ pub enum Message<'a> {
     None,
 }
 
+#[allow(unsafe_code)]
 impl Stream {
     /// Starts streaming from a slot of `member` at position `from`. Needs a transaction.
     pub fn open(member: &Member, slot: &str, plugin: &str, from: Lsn) -> Result<Stream, Report> {
@@ -160,6 +160,7 @@ impl Stream {
     }
 }
 
+#[allow(unsafe_code)]
 impl Drop for Stream {
     fn drop(&mut self) {
         // SAFETY: the stream owns the wait set and the connection, and neither is used again.

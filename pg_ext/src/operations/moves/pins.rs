@@ -1,5 +1,4 @@
 //! Partitions that are pinned to a node: `shardman.pin` and `shardman.unpin`, and where others may go.
-#![allow(unsafe_code)]
 
 use cluster::jobs::JobKind;
 use cluster::rebalance::{Pin, open_nodes};
@@ -24,6 +23,7 @@ const LOG_LABEL: &str = "pinned partitions";
 macro_rules! sql_function {
     ($info:ident, $name:ident, $body:path) => {
         #[allow(missing_docs)]
+        #[allow(unsafe_code)]
         #[unsafe(no_mangle)]
         pub extern "C-unwind" fn $info() -> &'static pg_sys::Pg_finfo_record {
             const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
@@ -31,6 +31,7 @@ macro_rules! sql_function {
         }
 
         #[allow(missing_docs)]
+        #[allow(unsafe_code)]
         #[unsafe(no_mangle)]
         pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
             // SAFETY: PostgreSQL passes a valid `call` for the declared signature; this frame has no destructors.
@@ -42,6 +43,7 @@ sql_function!(pg_finfo_pin_wrapper, pin_wrapper, pin);
 sql_function!(pg_finfo_unpin_wrapper, unpin_wrapper, unpin);
 
 /// `shardman.pin(relation regclass, key "any", node integer, alone boolean)`, which is strict.
+#[allow(unsafe_code)]
 unsafe fn pin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
     // SAFETY: PostgreSQL passes arguments of these types.
     let ((group, partition), node, is_alone) = unsafe {
@@ -136,6 +138,7 @@ pub fn forget_pins_to(node: NodeId) -> Result<(), Report> {
 }
 
 /// `shardman.unpin(relation regclass, key "any")`, which is strict.
+#[allow(unsafe_code)]
 unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
     // SAFETY: the function is strict, and its first two arguments are a table and a key.
     let (group, partition) = unsafe { named(call)? };
@@ -151,6 +154,7 @@ unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report>
 }
 
 /// The partition that the first two arguments name, a table and a key.
+#[allow(unsafe_code)]
 unsafe fn named(call: pg_sys::FunctionCallInfo) -> Result<(TableId, PartitionNumber), Report> {
     // SAFETY: the first argument of `call` is a `regclass` that is not null.
     let rel = unsafe { pg_sys::Oid::from((*call).args.as_slice(1)[0].value.value() as u32) };

@@ -5,7 +5,6 @@
 //! cache says that such a column has a default, our call, and is no identity
 //! column. COPY makes no other difference between the two. Afterwards, and when
 //! the statement fails, the entry is thrown away.
-#![allow(unsafe_code)]
 
 use std::cell::Cell;
 
@@ -49,6 +48,7 @@ pub fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     }
 }
 
+#[allow(unsafe_code)]
 fn forget(table: pg_sys::Oid) {
     if table == pg_sys::InvalidOid {
         return;
@@ -63,6 +63,7 @@ fn forget(table: pg_sys::Oid) {
 ///
 /// # Safety
 /// `statement` is a valid CopyStmt.
+#[allow(unsafe_code)]
 pub unsafe fn before_copy(
     statement: *mut pg_sys::CopyStmt,
 ) -> Result<Option<IdentityDefaults>, Report> {
@@ -109,6 +110,7 @@ pub unsafe fn before_copy(
 }
 
 /// SAFETY: `descriptor` is that of an open relation, of which `at` is a column.
+#[allow(unsafe_code)]
 unsafe fn give_default(descriptor: pg_sys::TupleDesc, at: usize, call: *mut pg_sys::Node) {
     // SAFETY: the entry's own arrays, which live in the cache's memory; they are
     // replaced by longer ones there, and freed with the entry.

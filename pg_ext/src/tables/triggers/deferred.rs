@@ -4,7 +4,6 @@
 //! trigger fires then in any case, and is deferred here: it is queued up again as an event of the table itself, without
 //! a row. PostgreSQL knows when that is due: at once, with SET CONSTRAINTS or with COMMIT; and forgets it with its
 //! savepoint. The row waits here.
-#![allow(unsafe_code)]
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -50,6 +49,7 @@ thread_local! {
 ///
 /// # Safety
 /// An open relation.
+#[allow(unsafe_code)]
 pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigger {
     // SAFETY: `table` is open; the description has as many triggers as it says.
     unsafe {
@@ -66,6 +66,7 @@ pub unsafe fn deferrable(table: pg_sys::Relation, trigger: Oid) -> *const Trigge
 ///
 /// # Safety
 /// In a trigger's call at the end of a statement; `trigger` is one of the open `table`.
+#[allow(unsafe_code)]
 pub unsafe fn defer(table: pg_sys::Relation, trigger: *const Trigger, change: Change) {
     const ALWAYS: c_char = b'A' as c_char;
     const PLAIN: c_char = pg_sys::RELKIND_RELATION as c_char;
@@ -125,6 +126,7 @@ pub fn is_due(data: &TriggerData) -> bool {
 
 /// Returns the change for a trigger that is due, if it is known, and whether its rows can be freed afterwards. Triggers
 /// that are due at once come before those that statements further out have queued up.
+#[allow(unsafe_code)]
 pub fn take(trigger: Oid) -> Option<(Change, bool)> {
     // SAFETY: reads of the backend's variables.
     let (depth, here) = unsafe {
@@ -159,6 +161,7 @@ pub fn end_statement() {
 ///
 /// # Safety
 /// [`take`] has said that they are not needed after the trigger, which has been called.
+#[allow(unsafe_code)]
 pub unsafe fn free(change: Change) {
     // SAFETY: both rows are our own copies, and are not used again.
     unsafe {

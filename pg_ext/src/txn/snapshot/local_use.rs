@@ -1,5 +1,4 @@
 //! Whether the running transaction has used a user's table on this node.
-#![allow(unsafe_code)]
 
 use std::collections::HashSet;
 use std::ffi::c_char;
@@ -30,6 +29,7 @@ pub fn has_used_this_node() -> bool {
 
 /// What a subtransaction has read still counts after its rollback, which releases its locks. A frame without
 /// destructors.
+#[allow(unsafe_code)]
 pub unsafe fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransaction) {
     if event == pg_sys::SubXactEvent::SUBXACT_EVENT_ABORT_SUB
         && isolation() >= pg_sys::XACT_REPEATABLE_READ
@@ -48,6 +48,7 @@ pub unsafe fn at_subtransaction(event: pg_sys::SubXactEvent::Type, _: Subtransac
     }
 }
 
+#[allow(unsafe_code)]
 fn locked_relations() -> Vec<pg_sys::Oid> {
     // SAFETY: returns a palloc'd copy of the lock table, which is freed after it was read.
     unsafe {
@@ -66,6 +67,7 @@ fn locked_relations() -> Vec<pg_sys::Oid> {
     }
 }
 
+#[allow(unsafe_code)]
 fn is_user_table(rel: pg_sys::Oid) -> bool {
     rel.to_u32() >= pg_sys::FirstNormalObjectId
         && matches!(syscache::relation_kind(rel), pg_sys::RELKIND_RELATION | pg_sys::RELKIND_MATVIEW)
