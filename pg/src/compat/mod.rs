@@ -51,11 +51,8 @@ pub use tuples::{attribute, attribute_map, attributes, form_minimal_tuple};
 pub const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);
 /// The OID of `pg_cast`, which the bindings lack.
 pub const CASTS: pg_sys::Oid = pg_sys::Oid::from_u32(2605);
-/// The SQLSTATE with which a foreign key's RESTRICT refuses a change.
-pub const RESTRICT_VIOLATION: pgrx::PgSqlErrorCode = match cfg!(feature = "pg18") {
-    true => pgrx::PgSqlErrorCode::ERRCODE_RESTRICT_VIOLATION,
-    false => pgrx::PgSqlErrorCode::ERRCODE_FOREIGN_KEY_VIOLATION,
-};
+/// Whether a foreign key's RESTRICT has another SQLSTATE and message than NO ACTION.
+pub const RESTRICT_HAS_OWN_ERROR: bool = cfg!(feature = "pg18");
 
 /// SAFETY: a valid list of such nodes.
 unsafe fn elements<T>(list: *mut pg_sys::List) -> impl Iterator<Item = *mut T> {

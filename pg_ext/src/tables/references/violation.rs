@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::ffi::{CString, c_int};
 
-use pg::compat::{RESTRICT_VIOLATION, raw};
+use pg::compat::{RESTRICT_HAS_OWN_ERROR, raw};
 use pg::syscache::{relation_name, schema_name_of};
 use pg::{Report, privileges};
 use pgrx::prelude::*;
@@ -36,8 +36,18 @@ pub fn still_referenced(key: &ForeignKey, values: &[String]) -> Report {
 
 /// The error for deleting or changing a key that is referenced under RESTRICT.
 pub fn restricted(key: &ForeignKey, values: &[String]) -> Report {
-    let mut report = still_referenced(key, values);
-    report.code = RESTRICT_VIOLATION;
+    if !RESTRICT_HAS_OWN_ERROR {
+        return still_referenced(key, values);
+    }
+    let referencing = table_name(key, End::Referencing);
+    let message = format!(
+        "update or delete on table \"{}\" violates RESTRICT setting of foreign key constraint \"{}\" on table \"{referencing}\"",
+        table_name(key, End::Referenced),
+        key.name,
+    );
+    let end = format!("is referenced from table \"{referencing}\"");
+    let mut report = violation(key, message).detail(detail(key, End::Referenced, values, &end));
+    report.code = PgSqlErrorCode::ERRCODE_RESTRICT_VIOLATION;
     report
 }
 
