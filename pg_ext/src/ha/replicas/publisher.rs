@@ -1,4 +1,7 @@
 //! The source's side of replicas: a *stream*, which is a publication and a slot, for each replica node.
+//!
+//! No query here reads `pg_publication_tables`. From PostgreSQL 16 on, that view locks the published tables, and the
+//! holder of such a lock may be waiting for the supervisor or the receiver that asks.
 
 use cluster::ddl::DroppedReplicas;
 use cluster::rebalance::{Lsn, Relocation};
@@ -54,8 +57,10 @@ pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
     let mut session =
         AutonomousConnection::to_member(member, STREAM_QUERY_TIMEOUT)?.if_recognised(member)?;
     let sql = "SELECT pg_catalog.json_build_object('plugin', plugin, 'leaves',
-                    (SELECT coalesce(pg_catalog.json_agg(tablename), '[]')
-                     FROM pg_catalog.pg_publication_tables
+                    (SELECT coalesce(pg_catalog.json_agg(c.relname), '[]')
+                     FROM pg_catalog.pg_publication AS p
+                          JOIN pg_catalog.pg_publication_rel AS r ON r.prpubid OPERATOR(pg_catalog.=) p.oid
+                          JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) r.prrelid
                      WHERE pubname OPERATOR(pg_catalog.=) slot_name))::pg_catalog.text
          FROM pg_catalog.pg_replication_slots
          WHERE slot_name OPERATOR(pg_catalog.=) $1 AND wal_status OPERATOR(pg_catalog.<>) 'lost'";
@@ -135,14 +140,18 @@ pub fn publish(name: &str) -> Result<(), Report> {
 
 /// Whether a publication has partitions but no usable slot, so that their replicas have missed changes.
 fn has_gap(name: &str) -> Result<bool, Report> {
-    if streams()?.iter().any(|(slot, _)| slot == name) {
-        return Ok(false);
-    }
+    Ok(streams()?.iter().all(|(slot, _)| slot != name) && publishes_partitions(name)?)
+}
+
+fn publishes_partitions(name: &str) -> Result<bool, Report> {
     let partitions = queries::read_latest(
         pg_sys::PublicationRelationId,
-        "SELECT 1 FROM pg_catalog.pg_publication_tables
-         WHERE pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name
-           AND schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name LIMIT 1",
+        "SELECT 1 FROM pg_catalog.pg_publication AS p
+              JOIN pg_catalog.pg_publication_rel AS r ON r.prpubid OPERATOR(pg_catalog.=) p.oid
+              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) r.prrelid
+              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+         WHERE p.pubname OPERATOR(pg_catalog.=) $1::pg_catalog.name
+           AND n.nspname OPERATOR(pg_catalog.=) $2::pg_catalog.name LIMIT 1",
         &[name.into(), LEAF_SCHEMA.into()],
     )?;
     Ok(!partitions.is_empty())
@@ -183,18 +192,15 @@ pub fn idle() -> Result<Vec<(String, bool)>, Report> {
 
 fn read_streams(condition: &str) -> Result<Vec<(String, bool)>, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    rows::select(
+    let names: Vec<String> = rows::select(
         &format!(
-            "SELECT s.slot_name::pg_catalog.text,
-                    EXISTS (SELECT FROM pg_catalog.pg_publication_tables AS t
-                            WHERE t.pubname OPERATOR(pg_catalog.=) s.slot_name
-                              AND t.schemaname OPERATOR(pg_catalog.=) $2::pg_catalog.name)
-             FROM pg_catalog.pg_replication_slots AS s
-             WHERE pg_catalog.starts_with(s.slot_name::pg_catalog.text, $1) AND {condition}
+            "SELECT slot_name::pg_catalog.text FROM pg_catalog.pg_replication_slots AS s
+             WHERE pg_catalog.starts_with(slot_name::pg_catalog.text, $1) AND {condition}
              ORDER BY s.slot_name"
         ),
-        &[PREFIX.into(), LEAF_SCHEMA.into()],
-    )
+        &[PREFIX.into()],
+    )?;
+    names.into_iter().map(|name| publishes_partitions(&name).map(|it| (name, it))).collect()
 }
 
 /// Drops the slot and the publication of a stream.
