@@ -233,6 +233,11 @@ fn actions_compare_and_assign_as_the_foreign_key_says() -> anyhow::Result<()> {
     for node in &nodes {
         node.run("SET DateStyle = 'SQL, DMY'; SET IntervalStyle = sql_standard; SET extra_float_digits = -3")?;
     }
+    // PostgreSQL 18 refuses a key between a nondeterministic collation and another one.
+    let collated = match nodes[0].integer("SHOW server_version_num")? {
+        ..180000 => "text COLLATE \"C\"",
+        _ => "text COLLATE public.nocase",
+    };
     // The types of both columns, a value for each, and a new referenced value.
     let pairs = [
         ("char(4)", "varchar(4)", "'NL'", "'NL'", "'BE'"),
@@ -242,7 +247,7 @@ fn actions_compare_and_assign_as_the_foreign_key_says() -> anyhow::Result<()> {
         ("timestamp", "date", "'2024-02-01'", "'2024-02-01'", "'2024-04-03'"),
         ("float8", "float4", "0.1::float4", "0.1", "0.7::float4"),
         ("interval", "interval", "'-1 day +2 hours'", "'-1 day +2 hours'", "'-3 days -1 hour'"),
-        ("text COLLATE public.nocase", "text COLLATE \"C\"", "'nl'", "'NL'", "'be'"),
+        ("text COLLATE public.nocase", collated, "'nl'", "'NL'", "'be'"),
     ];
     for (referenced, referencing, value, reference, new) in pairs {
         let fill = format!(
