@@ -49,6 +49,8 @@ pub use tuples::{attribute, attribute_map, attributes, form_minimal_tuple};
 
 /// The OID of `pg_ts_config`, which the bindings lack.
 pub const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);
+/// The OID of `pg_ts_dict`, which the bindings lack.
+pub const TEXT_SEARCH_DICTIONARIES: pg_sys::Oid = pg_sys::Oid::from_u32(3600);
 /// The OID of `pg_cast`, which the bindings lack.
 pub const CASTS: pg_sys::Oid = pg_sys::Oid::from_u32(2605);
 /// Whether a foreign key's RESTRICT has another SQLSTATE and message than NO ACTION.

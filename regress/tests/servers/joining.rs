@@ -495,3 +495,23 @@ fn a_newcomer_gets_what_objects_have_beside_their_parents() -> anyhow::Result<()
     assert_eq!(warnings(&cluster, "the new node keeps objects")?, 1);
     Ok(())
 }
+
+#[test]
+fn a_newcomer_gets_the_only_object_of_schema_public() -> anyhow::Result<()> {
+    for (object, column) in [
+        ("COLLATION x FROM \"C\"", "text COLLATE x"),
+        ("OPERATOR === (function = int4eq, leftarg = int, rightarg = int)", "int CHECK (v === 1)"),
+        ("TEXT SEARCH CONFIGURATION x (copy = simple)", "tsvector DEFAULT to_tsvector('x', 'a')"),
+        ("TEXT SEARCH DICTIONARY x (template = simple)", "text[] DEFAULT ts_lexize('x', 'a')"),
+    ] {
+        let cluster = TestCluster::up(1)?;
+        cluster.session(1)?.run(&format!(
+            "CREATE {object}; CREATE SCHEMA s;
+             CREATE TABLE s.t (id int, v {column}) WITH (distributed_by = 'id', num_parts = 1)"
+        ))?;
+        cluster.dev(&["add"])?;
+        let insert = "INSERT INTO s.t VALUES (7) RETURNING id";
+        assert_eq!(cluster.superuser(2)?.integer(insert)?, 7, "{object}");
+    }
+    Ok(())
+}

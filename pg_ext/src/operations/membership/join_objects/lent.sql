@@ -13,6 +13,10 @@ WITH owned(schema, owner) AS MATERIALIZED (
              UNION ALL
              SELECT oprnamespace, oprowner FROM pg_operator WHERE o.class = 'pg_operator'::regclass AND oid = o.id
              UNION ALL
+             SELECT cfgnamespace, cfgowner FROM pg_ts_config WHERE o.class = 'pg_ts_config'::regclass AND oid = o.id
+             UNION ALL
+             SELECT dictnamespace, dictowner FROM pg_ts_dict WHERE o.class = 'pg_ts_dict'::regclass AND oid = o.id
+             UNION ALL
              SELECT collnamespace, collowner FROM pg_collation WHERE o.class = 'pg_collation'::regclass AND oid = o.id) AS p(schema, owner))
 SELECT json_agg(json_build_array(format('GRANT %s ON SCHEMA %I TO %I', l.rights, l.nspname, l.owner),
                                  format('REVOKE %s ON SCHEMA %I FROM %I', l.rights, l.nspname, l.owner)))::text

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster::ddl::{NeededObject, ObjectAddress, with_what_needs};
 use cluster::identifier::quote_identifier;
+use pg::compat::{TEXT_SEARCH_CONFIGURATIONS, TEXT_SEARCH_DICTIONARIES};
 use pg::{Report, warn};
 use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
@@ -177,13 +178,20 @@ fn common<'a>(own: &'a [Listed], lists: &[String]) -> Result<Vec<&'a Listed>, Re
     Ok(own.iter().filter(|object| names.contains(&object.2)).collect())
 }
 
-/// The schema of a relation, type or function: the role that owns and creates it needs privileges there.
+/// The schema of an object that is created by its owner, who needs privileges there.
 #[allow(unsafe_code)]
 fn schema_of((catalog, id): ObjectAddress) -> Option<ObjectAddress> {
     let object =
         pg_sys::ObjectAddress { classId: catalog.into(), objectId: id.into(), objectSubId: 0 };
-    let catalogs =
-        [pg_sys::RelationRelationId, pg_sys::TypeRelationId, pg_sys::ProcedureRelationId];
+    let catalogs = [
+        pg_sys::RelationRelationId,
+        pg_sys::TypeRelationId,
+        pg_sys::ProcedureRelationId,
+        pg_sys::OperatorRelationId,
+        pg_sys::CollationRelationId,
+        TEXT_SEARCH_CONFIGURATIONS,
+        TEXT_SEARCH_DICTIONARIES,
+    ];
     // SAFETY: `object` outlives the call, and these catalogues have the syscache that the lookup needs.
     let schema = catalogs
         .contains(&object.classId)
