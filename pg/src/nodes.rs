@@ -163,3 +163,15 @@ pub unsafe fn make_node<T>(tag: NodeTag) -> *mut T {
         node.cast()
     }
 }
+
+/// A null of an expression's type.
+///
+/// # Safety
+/// `expression` is valid.
+pub unsafe fn null_like(expression: *mut Node) -> *mut Node {
+    // SAFETY: `expression` is valid.
+    unsafe {
+        let (kind, modifier, collation) = type_of(expression);
+        pg_sys::makeNullConst(kind, modifier, collation).cast()
+    }
+}

@@ -5,7 +5,7 @@
 use std::ptr::null_mut;
 
 use pg::lists::{cells, entry_at};
-use pg::nodes::make_node;
+use pg::nodes::{make_node, null_like};
 use pg::plan_dependencies::plan_expression;
 use pg::{Error, callback};
 use pgrx::pg_sys::{
@@ -195,12 +195,7 @@ pub unsafe fn expressions_of(fragment: &Fragment) -> *mut List {
             // Filled in when its source has been read.
             let is_gathered = fragment.gathered.iter().any(|(number, _)| *number == at);
             let value: *mut Node = match is_gathered {
-                true => pg_sys::makeNullConst(
-                    pg_sys::exprType(*value),
-                    pg_sys::exprTypmod(*value),
-                    pg_sys::exprCollation(*value),
-                )
-                .cast(),
+                true => null_like(*value),
                 false => plan_expression(*value),
             };
             pg_sys::lappend(list, value.cast())

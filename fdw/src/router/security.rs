@@ -9,7 +9,7 @@
 
 use pg::length_checks::spell_out_length_checks;
 use pg::lists::{cells, entry_at};
-use pg::nodes::{depends_on_rows, type_of};
+use pg::nodes::{depends_on_rows, null_like};
 use pg::strings::{string_node, text_of};
 use pg::walk::replace_nodes;
 use pg::{Error, compat};
@@ -119,15 +119,6 @@ unsafe fn may_leak_below_joins(levels: &Levels, at: usize) -> bool {
             || cells::<pg_sys::TargetEntry>(query.targetList)
                 .filter(|output| at != 0 || (**output).ressortgroupref != 0)
                 .any(|output| may_leak(levels, at, (*output).expr.cast()))
-    }
-}
-
-/// A null of an expression's type.
-unsafe fn null_like(expression: *mut Node) -> *mut Node {
-    // SAFETY: `expression` is valid.
-    unsafe {
-        let (kind, modifier, collation) = type_of(expression);
-        pg_sys::makeNullConst(kind, modifier, collation).cast()
     }
 }
 

@@ -5,8 +5,7 @@
 use std::ffi::CStr;
 use std::ptr::null_mut;
 
-use pg::functions::calls_any;
-use pg::functions::node_calls;
+use pg::functions::{calls_any, node_calls};
 use pg::lists::cells;
 use pg::plan_dependencies;
 use pg::strings::text_of;

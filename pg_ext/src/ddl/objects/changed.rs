@@ -4,6 +4,7 @@
 use std::ptr::null_mut;
 
 use cluster::ddl::ObjectAddress;
+use pg::compat::{TEXT_SEARCH_CONFIGURATIONS, TEXT_SEARCH_DICTIONARIES};
 use pg::lists::{cells, list_of};
 use pg::relation::relation_of;
 use pg::{Report, locks, rows, syscache};
@@ -16,10 +17,6 @@ use crate::catalog::{find_catalog, queries};
 use crate::ddl::common::distributed_schemas;
 use crate::ddl::common::target::{oids_of, relations_of};
 use crate::schema_change::dependencies::rights_tag;
-
-/// The catalogues pg_ts_config and pg_ts_dict.
-const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);
-const TEXT_SEARCH_DICTIONARIES: pg_sys::Oid = pg_sys::Oid::from_u32(3600);
 
 /// Whether a statement changes a type, a function or the like that a managed table needs.
 ///

@@ -178,7 +178,7 @@ fn common<'a>(own: &'a [Listed], lists: &[String]) -> Result<Vec<&'a Listed>, Re
     Ok(own.iter().filter(|object| names.contains(&object.2)).collect())
 }
 
-/// The schema of an object that is created by its owner, who needs privileges there.
+/// The schema of an object, if the role that owns the object creates it and so needs privileges there.
 #[allow(unsafe_code)]
 fn schema_of((catalog, id): ObjectAddress) -> Option<ObjectAddress> {
     let object =
