@@ -60,10 +60,8 @@ pub fn run_permanent(database: &str, work: impl FnOnce()) {
 #[allow(unsafe_code)]
 pub fn begin_dynamic(database: &str) -> &'static str {
     // SAFETY: `die` is PostgreSQL's own handler, and signals are still blocked.
-    unsafe {
-        compat::handle_signal(pg_sys::SIGTERM as i32, raw::die);
-        pg_sys::BackgroundWorkerUnblockSignals();
-    }
+    unsafe { compat::handle_signal(pg_sys::SIGTERM as i32, raw::die) };
+    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP);
     BackgroundWorker::connect_worker_to_spi(Some(database), None);
     BackgroundWorker::get_extra()
 }
@@ -76,13 +74,6 @@ pub fn fix_setting((name, value): (&str, &str)) {
     let (context, source) = (pg_sys::GucContext::PGC_USERSET, pg_sys::GucSource::PGC_S_OVERRIDE);
     // SAFETY: `name` and `value` are C strings, which PostgreSQL copies.
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
-}
-
-/// Lets the commits of this dynamic worker return before their WAL is flushed.
-#[allow(unsafe_code)]
-pub fn commit_asynchronously() {
-    // SAFETY: only this process's main thread uses the variable.
-    unsafe { pg_sys::synchronous_commit = pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_OFF as i32 };
 }
 
 /// Takes an advisory lock until this process ends, so that a worker whose launcher was lost never runs beside its
@@ -120,12 +111,12 @@ pub fn is_shutdown_requested() -> bool {
     IS_SHUTDOWN_REQUESTED.load(Ordering::Relaxed)
 }
 
-/// Reloads the configuration files after a SIGHUP, and returns whether it did. Must be called outside of a transaction.
+/// Reloads the configuration files if this process is a worker that has received a SIGHUP, and returns whether it did.
 #[allow(unsafe_code)]
 pub fn reread_settings() -> bool {
     let is_requested = BackgroundWorker::sighup_received();
     if is_requested {
-        // SAFETY: a worker calls this on its main thread, between its transactions.
+        // SAFETY: this is the main thread. As in a backend, a transaction may be open, and keeps what it has SET.
         unsafe { pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP) };
     }
     is_requested

@@ -8,7 +8,7 @@ use cluster::metadata::{Metadata, NodeState};
 use cluster::{LogIndex, NodeId};
 use pg::json::to_json;
 use pg::wait::WaitEvent;
-use pg::{Report, transaction, wait};
+use pg::{Report, transaction, wait, worker};
 use pgrx::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -92,6 +92,7 @@ impl JobDriver {
     /// Reads the metadata again. Returns false if the job has ended or has another driver.
     fn refresh(&mut self, beyond: LogIndex, timeout: Duration) -> Result<bool, Report> {
         (self.index, self.metadata) = ask_log(beyond, timeout)?;
+        worker::reread_settings();
         let Some(job) = self.metadata.jobs().get(self.job.id) else { return Ok(false) };
         let is_ours = job.attempt == self.job.attempt && !job.status.is_over();
         // With its successor's attempt, this driver would pass the next check, and the log would take its commands.

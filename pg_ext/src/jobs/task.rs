@@ -47,6 +47,7 @@ pub fn run(id: JobId, round: u64, kind_of: KindOf) -> Result<(), Report> {
         }
         tasking.report(TaskStatus::InProgress, line)?;
         wait::pause(WaitEvent::Job, pause);
+        pg::worker::reread_settings();
         pause = (pause * 2).min(JOB_MAX_RETRY_INTERVAL);
     }
 }

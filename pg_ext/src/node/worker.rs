@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use cluster::environment;
 use pg::strings::text_of;
 pub use pg::worker::{
-    LastError, LastWarnings, Launch, Workers, commit_asynchronously, end_orphans, fix_setting,
-    idle, is_shutdown_requested, lock_task, repeat, reread_settings, wait,
+    LastError, LastWarnings, Launch, Workers, end_orphans, fix_setting, idle,
+    is_shutdown_requested, lock_task, repeat, reread_settings, wait,
 };
 use pgrx::bgworkers::BgWorkerStartTime::{ConsistentState, RecoveryFinished};
 use pgrx::prelude::*;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pg::wait;
 use pg::wait::WaitEvent;
+use pg::{wait, worker};
 
 use crate::settings;
 
@@ -33,15 +33,19 @@ impl Throttle {
         }
     }
 
-    /// Counts `bytes` as transferred, and sleeps until the rate allows them.
+    /// Counts `bytes` as transferred, and sleeps until the rate allows them. A reload changes the rate at once.
     pub fn keep(&mut self, bytes: u64) {
         self.bytes += bytes;
-        if self.rate == 0 {
-            return;
+        loop {
+            if worker::reread_settings() && settings::move_rate() != self.rate {
+                *self = Throttle::begin();
+            }
+            let Some(due) = (self.bytes * 1000).checked_div(self.rate) else { return };
+            // Less than a millisecond is carried over to the next call.
+            match due.saturating_sub(self.began.elapsed().as_millis() as u64) {
+                0 => return,
+                left => wait::pause(WaitEvent::Throttle, Duration::from_millis(left)),
+            }
         }
-        let due = Duration::from_secs_f64(self.bytes as f64 / self.rate as f64);
-        // Less than a millisecond is carried over to the next call.
-        let left = due.saturating_sub(self.began.elapsed()).as_millis() as u64;
-        wait::sleep(WaitEvent::Throttle, Duration::from_millis(left));
     }
 }

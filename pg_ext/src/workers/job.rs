@@ -1,6 +1,7 @@
 //! The dynamic worker: one job's driver on this node, or its task here.
 
 use cluster::jobs::{JobId, Role, Running};
+use pg::guc::read_setting;
 use pg::transaction;
 use pgrx::prelude::*;
 
@@ -37,15 +38,10 @@ fn read_part(part: &str) -> Option<Running> {
 
 pg::worker_main!(shardman_job_main, worker::run_dynamic(run_job));
 
-#[allow(unsafe_code)]
 fn run_job(argument: &str) {
     // A step that the log has as done is not repeated, so a standby that is promoted must have its commits.
-    // SAFETY: only this process's main thread writes the state that is read.
-    if unsafe { pg_sys::synchronous_commit }
-        != pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_APPLY as i32
-    {
-        worker::fix_setting(("synchronous_commit", "on"));
-    }
+    let applies = read_setting(c"synchronous_commit").is_some_and(|(_, now)| now == "remote_apply");
+    worker::fix_setting(("synchronous_commit", if applies { "remote_apply" } else { "on" }));
     let Some(Running { job, role }) = read_part(argument) else { return };
     let done = transaction::catching_errors(|| {
         let part = if matches!(role, Role::Driver { .. }) { 1 } else { 2 };

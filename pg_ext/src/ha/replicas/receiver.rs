@@ -67,7 +67,7 @@ fn maintain_replicas(argument: &str) {
     // Cluster-wide snapshots need not hold up these commits, which repeat those of another node.
     gate::exempt_process();
     // The journal has everything that a crash would lose.
-    worker::commit_asynchronously();
+    worker::fix_setting(("synchronous_commit", "off"));
     let Ok(source) = argument.parse().map(NodeId) else { return };
     let name = CString::new(name_for(source)).unwrap_or_default();
     // SAFETY: `name` is a C string, which the function copies.
@@ -75,6 +75,7 @@ fn maintain_replicas(argument: &str) {
     local::watch();
     let mut last_error = worker::LastError::default();
     loop {
+        worker::reread_settings();
         let received = catching_errors(|| {
             let received = receive(source);
             if let Err(report) = &received
@@ -136,6 +137,7 @@ fn receive(source: NodeId) -> Result<(), Report> {
     let (mut last_check, mut forgotten, mut wanted) =
         (Instant::now(), Instant::now(), Instant::now());
     loop {
+        worker::reread_settings();
         receiver.take(&mut journal)?;
         let rest = match applier.has_work(&journal) {
             true if receiver.progress.is_some_and(Progress::is_awaited) => Duration::ZERO,

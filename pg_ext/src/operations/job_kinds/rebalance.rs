@@ -41,6 +41,7 @@ impl Kind for Rebalance {
         let mut seen = LogIndex(0);
         loop {
             let (index, metadata) = ask_log(seen, REBALANCE_LOG_WAIT_TIMEOUT)?;
+            pg::worker::reread_settings();
             let status = |job: JobId| metadata.jobs().get(job).map(|job| job.status);
             match campaign.next(status, settings::max_parallel_moves()) {
                 CampaignStep::Wait => {

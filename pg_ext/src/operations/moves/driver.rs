@@ -222,6 +222,7 @@ impl<'a> Driver<'a> {
         let mut last_logged = None;
         let mut timeout_ms = FIRST_LOCK_TIMEOUT_MS;
         loop {
+            pg::worker::reread_settings();
             self.changes().catch_up(SMALL_LAG)?;
             if in_transaction(|| has_left_source(&self.relocation))? {
                 return (self.report_progress)("");

@@ -53,7 +53,7 @@ fn apply_log(argument: &str) {
     // A snapshot of the cluster is not about what was committed elsewhere.
     gate::exempt_process();
     // The log has everything that a crash would lose.
-    worker::commit_asynchronously();
+    worker::fix_setting(("synchronous_commit", "off"));
     let Ok(log) = argument.parse().map(RowLogId) else { return };
     let Some(slot) = progress::slot(log) else { return };
     let mut applier =
@@ -86,6 +86,7 @@ struct Applier {
 impl Applier {
     /// Waits for entries and applies them. Returns false if the log is gone.
     fn pass(&mut self) -> bool {
+        worker::reread_settings();
         let done = self.poll();
         self.slot.busy_since.store(0, Ordering::Release);
         match done {

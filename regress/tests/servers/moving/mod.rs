@@ -17,6 +17,8 @@ use checks::check_rows;
 use client::under_load;
 use regress::{TestCluster, jobs};
 
+use crate::waiting::until;
+
 const MOVE_BOUND: Duration = Duration::from_secs(150);
 const TABLES: &str = r#"
     CREATE TABLE kind (id int PRIMARY KEY) WITH (replicated);
@@ -203,4 +205,24 @@ fn what_is_on_the_move_is_seen_kept_from_ddl_and_can_be_stopped() -> anyhow::Res
         "rows are gone"
     );
     check_rows(&cluster, &[1, 2])
+}
+
+#[test]
+fn a_reload_changes_the_rate_of_a_running_copy() -> anyhow::Result<()> {
+    let config = &["shardman.move_rate=1kB"];
+    let cluster = TestCluster::start(&regress::Shape { nodes: 2, is_plain: false, config })?;
+    let admin = cluster.superuser(1)?;
+    // At that rate a partition takes half an hour.
+    admin.run(
+        "CREATE TABLE t (id int PRIMARY KEY, filler text) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT i, repeat('x', 1000) FROM generate_series(1, 4000) AS i",
+    )?;
+    let job = admin
+        .integer("SELECT shardman.move_part(part_name, 1) FROM shardman.parts WHERE node_id = 2")?;
+    until(&admin, "bytes_copied > 0 FROM shardman.stat_progress_move")?;
+    admin.run("ALTER SYSTEM SET shardman.move_rate = 0")?;
+    admin.run("SELECT pg_reload_conf()")?;
+    assert_eq!(admin.value(&format!("SELECT shardman.wait_cmd({job})"))?, "success");
+    assert_eq!(admin.integer("SELECT count(*) FROM t")?, 4000);
+    Ok(())
 }

@@ -80,7 +80,6 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
     let (_, asked) = copying(0)?;
     session.run("CREATE INDEX ON account (owner)")?;
     set_rate("0")?;
-    admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_progress_copy")?;
     let refused = asked.join().expect("no panic").expect_err("the table was altered");
     assert!(db_error(&refused).is_some_and(|it| it.message().contains("altered")), "{refused:#}");
     nothing_is_left(&cluster)?;
@@ -91,9 +90,9 @@ fn a_job_that_distributes_a_table_survives_or_leaves_nothing() -> anyhow::Result
     session.run(
         "BEGIN; UPDATE account SET sum = 8 WHERE id = 1; PREPARE TRANSACTION 'holds the switch up'",
     )?;
-    set_rate("0")?;
     for node in [3, 2] {
         cluster.on_node("kill", node)?;
+        set_rate("0")?;
         cluster.on_node("start", node)?;
         admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'")?;
         is_at(&cluster, job, "switching")?;
