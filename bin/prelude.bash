@@ -14,7 +14,7 @@ readonly PLAIN_TARGET="$ROOT/target/plain"
 export SHARDMAN_TOOLS=${SHARDMAN_TOOLS:-$ROOT/target}
 readonly BIN_DIR=${SHARDMAN_BIN_DIR:-/usr/local/bin}
 # These crates. Tests always name them together: cargo
-# builds libraries anew for another choice of crates, with the features that these want.
+# rebuilds libraries for another choice of crates, with the features that these want.
 readonly PLAIN_CRATES=(--package cluster --package journal --package tls --package raft --package shardmanctl
     --package bench --package regress)
 export -n CARGO_TARGET_DIR

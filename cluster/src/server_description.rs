@@ -201,10 +201,10 @@ mod tests {
     #[test]
     fn nobody_joins_before_the_upgrade_is_over() {
         let old = ServerDescription { extension_version: "0.1.0".into(), ..server() };
-        let told = |newcomer| old.admits(&newcomer).expect_err("must differ").to_string();
+        let refusal = |newcomer| old.admits(&newcomer).expect_err("must differ").to_string();
         let what = "version of extension shardman is";
-        assert_eq!(told(old.clone()), format!("{what} \"0.1.0\" there and \"{LIBRARY}\" here"));
-        assert_eq!(told(server()), format!("{what} \"{LIBRARY}\" there and \"0.1.0\" here"));
+        assert_eq!(refusal(old.clone()), format!("{what} \"0.1.0\" there and \"{LIBRARY}\" here"));
+        assert_eq!(refusal(server()), format!("{what} \"{LIBRARY}\" there and \"0.1.0\" here"));
     }
 
     #[test]

@@ -354,7 +354,7 @@ pub fn define() {
     );
     GucRegistry::define_int_guc(
         c"shardman.replica_timeout",
-        c"Sets after what time the replicas of a node that is gone are made anew on others.",
+        c"Sets after what time the replicas of a node that is gone are rebuilt on others.",
         c"A node that is back before catches up with what it has missed. Until then the others keep the changes for it.",
         &REPLICA_TIMEOUT,
         0,

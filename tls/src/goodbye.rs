@@ -1,4 +1,4 @@
-//! The last message of a connection. Whoever sends it may have nothing but its bytes: a signal
+//! The last message of a connection. Its sender may have nothing but its bytes: a signal
 //! handler, or a process that closes what others have left.
 
 use std::io;

@@ -61,7 +61,7 @@ pub enum EntryKind {
 /// Everything that a transaction did to the schema, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DdlEntry {
-    /// [`DDL_FORMAT`] of whoever wrote it.
+    /// The [`DDL_FORMAT`] of the node that wrote the entry.
     pub format: u16,
     /// The transaction.
     pub token: TokenId,

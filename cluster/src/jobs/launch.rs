@@ -152,7 +152,7 @@ fn is_mine_to_claim(outlook: &Outlook<'_>, job: &Job) -> bool {
     if stands_for == outlook.me {
         return true;
     }
-    // The home takes a job back only when whoever drives it is gone.
+    // The home takes a job back only when its driver is gone.
     if outlook.reachable.contains(&stands_for) {
         return false;
     }

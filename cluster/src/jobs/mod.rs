@@ -5,7 +5,7 @@
 //! A job has one *driver* at a time, a node that the log has chosen under an
 //! *attempt* number: what an outdated attempt proposes is refused. The driver
 //! has nodes do *tasks*, in *rounds*; a round that was replaced or revoked
-//! takes no reports any more. So whoever is killed, or wakes up late, changes
+//! takes no reports any more. So a worker that is killed, or wakes up late, changes
 //! nothing that others rely on.
 
 mod ahead;

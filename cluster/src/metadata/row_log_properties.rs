@@ -101,7 +101,7 @@ fn an_entry_that_is_told_again_is_the_same_entry() {
 }
 
 #[test]
-fn who_empties_a_table_conflicts_with_whoever_writes_it() {
+fn truncate_conflicts_with_any_write_of_the_table() {
     let mut logs = logs();
     let empties = |base| TableFootprint {
         all_written: Some(RowLogPosition(base)),
@@ -129,14 +129,14 @@ fn many_may_refer_to_a_row_and_who_takes_it_away_did_not_see_them() {
     const REFERRED: u64 = 1000;
     const GONE: u64 = 1001;
     let refers = |base, row| TableFootprint {
-        told: vec![REFERRED],
-        untold: vec![(RowLogPosition(base), vec![GONE])],
+        declared: vec![REFERRED],
+        excluded: vec![(RowLogPosition(base), vec![GONE])],
         ..footprint(base, &[row])
     };
     let takes_away = |base| TableFootprint {
         table: TableId(6),
-        told: vec![GONE],
-        untold: vec![(RowLogPosition(base), vec![REFERRED])],
+        declared: vec![GONE],
+        excluded: vec![(RowLogPosition(base), vec![REFERRED])],
         ..footprint(base, &[50])
     };
     let mut logs = logs();
@@ -310,7 +310,7 @@ fn row_logs_read_back_from_a_snapshot() {
 
 proptest! {
     #[test]
-    fn whoever_missed_a_write_of_his_rows_is_refused_and_nobody_else(
+    fn only_a_transaction_that_missed_a_write_of_its_rows_is_refused(
         proposals in prop::collection::vec((0u64..12, prop::collection::btree_set(0u64..6, 1..3)), 1..60)
     ) {
         let mut logs = logs();

@@ -273,7 +273,7 @@ mod tests {
             let stay: Vec<_> = stay.into_iter().map(NodeId).collect();
             let moves = plan(&groups, &stay, Balance::Count);
             for (at, group) in groups.iter().enumerate() {
-                // Whoever has the odd ones: what exceeds a share must go.
+                // Partitions beyond the share of a node must move, wherever the remainder ends up.
                 let before = counts(&groups, &[], at);
                 let of = |node: &NodeId| before.get(node).copied().unwrap_or(0) as usize;
                 let share = group.partitions.len() / stay.len();

@@ -1,7 +1,7 @@
 //! Which step of a move comes next.
 //!
-//! It follows from what is there, not from what somebody remembers to have done: so a move continues after any crash,
-//! whoever drives it, and each step may be done twice.
+//! It follows from what is there, not from what a driver remembers: so a move continues after any crash,
+//! under any driver, and each step may be done twice.
 
 use serde::{Deserialize, Serialize};
 

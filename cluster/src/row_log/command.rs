@@ -17,7 +17,7 @@ pub enum RowLogCommand {
         /// The log's name, which must be unique.
         name: String,
     },
-    /// Ends a log. Whoever proposes it has seen that no table uses it.
+    /// Ends a log. The proposer has checked that no table uses it.
     Remove {
         /// The row log.
         log: RowLogId,

@@ -38,13 +38,12 @@ pub struct TableFootprint {
     /// new.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<(RowLogPosition, Vec<u64>)>,
-    /// Hashes that are entered like keys, for those of others that depend on them:
-    /// rows are referred to, or are there no more to be referred to.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub told: Vec<u64>,
-    /// Hashes that nobody may have entered since these positions.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub untold: Vec<(RowLogPosition, Vec<u64>)>,
+    /// Hashes that declare that a row is referenced, or that a referenced row is gone. They are recorded like keys.
+    #[serde(rename = "told", default, skip_serializing_if = "Vec::is_empty")]
+    pub declared: Vec<u64>,
+    /// Hashes that no other transaction may have declared since these positions.
+    #[serde(rename = "untold", default, skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<(RowLogPosition, Vec<u64>)>,
     /// Every row was written (TRUNCATE), as of this position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all_written: Option<RowLogPosition>,
@@ -56,8 +55,8 @@ pub struct TableFootprint {
 impl TableFootprint {
     /// The footprint of a transaction that has done nothing to the table yet.
     pub fn new(table: TableId, shape: TokenId) -> Self {
-        let (keys, told, untold) = (Vec::new(), Vec::new(), Vec::new());
-        TableFootprint { table, shape, keys, told, untold, all_written: None, all_read: None }
+        let (keys, declared, excluded) = (Vec::new(), Vec::new(), Vec::new());
+        TableFootprint { table, shape, keys, declared, excluded, all_written: None, all_read: None }
     }
 
     /// The keys, each with its position.

@@ -90,7 +90,7 @@ impl RowLog {
         self.tail
     }
 
-    /// Entries up to here are gone: whoever has not applied them needs a copy.
+    /// Entries up to here are gone: a node that has not applied them needs a copy.
     pub fn truncated(&self) -> RowLogPosition {
         self.truncated
     }
@@ -189,8 +189,8 @@ impl RowLog {
                 return Ok(Some(last));
             }
         }
-        for (base, hashes) in &table.untold {
-            // Whoever entered them may have written another table.
+        for (base, hashes) in &table.excluded {
+            // The transaction that declared these hashes may have written another table.
             if *base < self.forgotten {
                 return Err(RowLogRefusal::TooOld { log: self.name.clone() });
             }
@@ -219,7 +219,7 @@ impl RowLog {
             if table.all_written.is_some() {
                 marks.all = position;
             }
-            keys.extend(table.keys().map(|(_, key)| key).chain(table.told.iter().copied()));
+            keys.extend(table.keys().map(|(_, key)| key).chain(table.declared.iter().copied()));
         }
         for key in &keys {
             self.last_writers.insert(*key, position);

@@ -2,7 +2,7 @@
 //!
 //! The rule is presumed abort: the coordinator writes a decision row into its
 //! own transaction before the first PREPARE is sent, so the row is there
-//! exactly if that transaction committed. Whoever finds a prepared participant
+//! exactly if that transaction committed. A node that finds a prepared participant
 //! asks the coordinator, in this order: list the prepared ones, *then* look at
 //! the coordinator's transaction and its row.
 //!

@@ -1,5 +1,5 @@
 //! Requests of this node's clients on their way to the leader. Some calls are
-//! under way at a time; whoever comes meanwhile travels with the next. Proposals
+//! under way at a time; a request that arrives meanwhile travels with the next. Proposals
 //! and questions go apart: a question is answered sooner.
 
 use std::collections::HashMap;
@@ -107,7 +107,7 @@ impl Forwarding {
             is_sent: is_sent.clone(),
         };
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(waiting);
-        // In a task of its own: whoever gives up must not take the others along.
+        // The call is a task of its own, so that a request that times out does not cancel the others.
         let forwarding = self.clone();
         tokio::spawn(async move { forwarding.send_batch(leader).await });
         match timeout_at(deadline, answered).await {
@@ -169,7 +169,7 @@ impl Forwarding {
         let requests = taken.iter().map(|it| it.request.clone()).collect();
         let answers = self.call_leader(&leader, requests, deadline).await;
         for (waiting, answer) in taken.into_iter().zip(answers) {
-            // Whoever gave up meanwhile has told its client what it knew.
+            // A request that has timed out meanwhile has answered its client already.
             waiting.answer.send(answer).ok();
         }
     }

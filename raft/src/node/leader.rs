@@ -100,7 +100,7 @@ impl Member {
     /// The index up to which everything is committed now, after a majority has
     /// confirmed that this node leads.
     ///
-    /// Whoever comes while a majority is being asked shares the next question:
+    /// A reader that arrives while a majority is being asked shares the next question:
     /// peers take a few at a time, and replication must not queue up behind them.
     async fn read_index(&self) -> Result<Response, RaftError> {
         let ticket = self.read_index.arrivals.fetch_add(1, Ordering::Relaxed) + 1;

@@ -102,7 +102,7 @@ impl Member {
         if is_settled && next_voter_change(&self.log_members(), MAX_VOTERS).is_none() {
             return;
         }
-        // Whoever changes the membership now does it.
+        // A change of the membership that is in progress takes care of this.
         let Ok(_one_at_a_time) = self.membership.try_lock() else { return };
         // A change that fails is tried again with the next check.
         if self.settle().await.is_ok() {
@@ -204,7 +204,7 @@ impl Member {
                     tokio::time::sleep(CHANGE_RETRY_INTERVAL).await;
                     continue;
                 }
-                // Appended or not: whoever leads now does it over.
+                // The new leader repeats the change, whether or not it was appended.
                 Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                     Err(RaftError::NotLeader)
                 }

@@ -336,7 +336,7 @@ impl Service {
             }
             Err(e) => {
                 // The next start finds what was there before.
-                self.failed(format!("the metadata log could not begin anew: {e}"));
+                self.failed(format!("the metadata log could not be reinitialized: {e}"));
                 Err(e)
             }
         }

@@ -1,6 +1,6 @@
 //! Transferring the leadership to another voter without an interruption.
 //!
-//! openraft 0.9 has no leadership transfer, and its voters refuse whoever stands for election while they have heard a
+//! openraft 0.9 has no leadership transfer, and its voters refuse any candidate while they have heard a
 //! leader lately. That lease keeps a node that was cut off from disturbing the others; Raft is right without it. So the
 //! leader asks its successor to stand, and the successor's requests for votes say why they come early.
 

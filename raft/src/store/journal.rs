@@ -2,7 +2,7 @@
 //! have arrived by then.
 //!
 //! openraft waits for each write, and would begin to replicate an entry when it is on the leader's disk, one entry
-//! after the other. So it is told that an entry is written when it is in memory, and whoever relies on the disk waits
+//! after the other. So it is told that an entry is written when it is in memory, and code that relies on the disk waits
 //! for that ([`Journal::on_disk`]): a follower before it acknowledges entries, everybody before an entry is applied,
 //! the leader before it tells others that it is committed. So what is committed is on disk at a majority. Three things
 //! are written before openraft continues: votes; changes of the membership, which it acts upon when a majority has
@@ -180,7 +180,7 @@ impl Journal {
     /// end before that, and the file is not closed.
     pub(crate) async fn end(&self) {
         let number = self.change(&mut self.present(), Change::End);
-        // A failure has been reported to whoever relied on it.
+        // A failure has been reported to the callers that waited for the disk.
         self.reach(number).await.ok();
     }
 

@@ -232,7 +232,7 @@ impl Node {
         self.start_in(incarnation, system_identifier);
     }
 
-    /// Starts it again in the life that it had.
+    /// Starts it again in the incarnation that it had.
     pub fn resume(&mut self) {
         let incarnation = *self.incarnations.last().expect("it has lived");
         self.start_in(incarnation, SystemIdentifier(1000 + u64::from(self.number)));

@@ -22,7 +22,7 @@ struct Line {
 }
 
 impl Ledger {
-    /// Every node, in every life, applies the same at the same place.
+    /// Every node, in every incarnation, applies the same at the same place.
     pub fn note(&self, node: u64, entry: &Entry, outcome: &Outcome) {
         let (command, told) = match &entry.payload {
             EntryPayload::Normal(command) => (Some(command.clone()), format!("{command:?}")),

@@ -26,7 +26,7 @@ pub struct Durable {
     pub snapshot: Option<(SnapshotMeta, Vec<u8>)>,
 }
 
-/// One life of a node: from a start to a crash. Nothing that it does reaches
+/// One incarnation of a node: from a start to a crash. Nothing that it does reaches
 /// anybody after its end.
 pub struct Incarnation {
     pub node: u64,
@@ -89,10 +89,10 @@ impl Incarnation {
         self.log.lock().expect("not poisoned")
     }
 
-    /// Never returns to a life that ends before.
+    /// Never returns to an incarnation that ends before.
     async fn reach(&self, number: u64) {
         let mut written = self.written.subscribe();
-        written.wait_for(|it| *it >= number).await.expect("the life is here");
+        written.wait_for(|it| *it >= number).await.expect("the incarnation holds the sender");
     }
 
     /// Waits until entries up to `index` are on the disk.
@@ -114,7 +114,7 @@ impl Incarnation {
     }
 
     /// Writes all or nothing; on return it survives a crash. Never returns to
-    /// a life that is over.
+    /// an incarnation that is over.
     pub async fn write(&self, change: impl FnOnce(&mut Durable)) {
         sleep(millis(0, 5)).await;
         if !self.is_alive() {

@@ -66,7 +66,7 @@ impl RaftStateMachine<Simulated> for Machine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // A life that is over shows nothing: the next one begins with its snapshot.
+        // An incarnation that is over shows nothing: the next one begins with its snapshot.
         if !self.incarnation.is_alive() {
             std::future::pending::<()>().await;
         }

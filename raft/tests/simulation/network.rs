@@ -60,7 +60,7 @@ impl Net {
     }
 }
 
-/// One life's view of it.
+/// One incarnation's view of it.
 #[derive(Clone)]
 pub struct Wire {
     pub net: Arc<Net>,
@@ -92,7 +92,7 @@ impl Wire {
                 sleep(millis(1, 200)).await;
                 answer = call(raft, incarnation).await;
             }
-            // A life that ended meanwhile has answered nothing.
+            // An incarnation that ended meanwhile has answered nothing.
             if self.net.target(self.to).is_none()
                 || !self.net.travel(self.to, self.incarnation.node).await
             {

@@ -189,7 +189,7 @@ impl World {
         self.incarnation(node.0.into()).is_alive()
     }
 
-    /// The server's life, as coordinators there would name it.
+    /// The server's incarnation, as coordinators there would name it.
     pub fn incarnation_of(&self, node: NodeId) -> u64 {
         self.incarnation(node.0.into()).number
     }

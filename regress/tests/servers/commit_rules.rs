@@ -64,8 +64,8 @@ impl Stage {
         std::thread::scope(|scope| {
             let client = scope.spawn(|| session.run(transaction));
             let during = during();
-            let told = client.join().map_err(|_| anyhow::anyhow!("the client panicked"))?;
-            during.map(|()| told)
+            let outcome = client.join().map_err(|_| anyhow::anyhow!("the client panicked"))?;
+            during.map(|()| outcome)
         })
     }
 }
@@ -124,12 +124,12 @@ fn a_one_phase_commit_without_an_answer_is_of_unknown_outcome_and_not_repeated()
     let transaction = format!("BEGIN; SELECT 1; {}; COMMIT", stage.write(2));
     for (moment, committed) in MOMENTS.into_iter().zip([0, 1]) {
         let stop = stage.cluster.proxy(2).stop_at_exactly("COMMIT", moment);
-        let told = stage.run_while(&transaction, || {
+        let outcome = stage.run_while(&transaction, || {
             stop.wait(BOUND)?;
             stop.cut();
             Ok(())
         })?;
-        let error = told.expect_err("the answer was lost");
+        let error = outcome.expect_err("the answer was lost");
         let code = regress::db_error(&error).map(|error| error.code().code());
         assert_eq!(code, Some("08007"), "{error:#}");
         assert_eq!(stage.value(2)?, committed, "{moment:?}");
@@ -190,13 +190,13 @@ fn the_end_of_a_reader_does_not_fail_what_the_writer_has_committed() -> anyhow::
     let lock = format!("SELECT FROM t WHERE id = {} FOR UPDATE", stage.keys[2]);
     let transaction = format!("BEGIN; {lock}; {}; COMMIT", stage.write(2));
     let stop = stage.cluster.proxy(3).stop_at_exactly("COMMIT", Moment::Reply);
-    let told = stage.run_while(&transaction, || {
+    let outcome = stage.run_while(&transaction, || {
         stop.wait(BOUND)?;
         eventually("the writer has committed", BOUND, || Ok((stage.value(2)? == 1).then_some(())))?;
         stop.cut();
         Ok(())
     })?;
-    told.context("the writer has committed")?;
+    outcome.context("the writer has committed")?;
     assert_eq!(stage.value(2)?, 1);
     Ok(())
 }
@@ -216,7 +216,7 @@ fn the_decision_is_on_disk_before_any_participant_commits() -> anyhow::Result<()
         stage.write(3)
     );
     let stop = stage.watch(3, "COMMIT PREPARED 'sc_");
-    let told = stage.run_while(&transaction, || {
+    let outcome = stage.run_while(&transaction, || {
         stop.wait(BOUND)?;
         eventually("node 2 has committed", BOUND, || {
             Ok((stage.cluster.session(2)?.integer("SELECT count(*) FROM pg_prepared_xacts")? == 0)
@@ -226,7 +226,7 @@ fn the_decision_is_on_disk_before_any_participant_commits() -> anyhow::Result<()
         stop.cut();
         Ok(())
     })?;
-    assert!(told.is_err(), "a killed server told something");
+    assert!(outcome.is_err(), "a killed server told something");
     stage.cluster.on_node("start", 1)?;
     eventually("node 3 has followed", BOUND, || {
         let session = stage.cluster.session(3)?;

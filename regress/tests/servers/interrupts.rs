@@ -1,5 +1,5 @@
 //! Cancelling a statement stops it on the other nodes, and connections that go
-//! away are named and made anew.
+//! away are named and recreated.
 
 use std::time::Duration;
 

@@ -45,8 +45,8 @@ impl Stage {
         std::thread::scope(|scope| {
             let client = scope.spawn(|| session.run(&self.transaction));
             let during = during();
-            let told = client.join().map_err(|_| anyhow::anyhow!("the client panicked"))?;
-            Ok((during?, told))
+            let outcome = client.join().map_err(|_| anyhow::anyhow!("the client panicked"))?;
+            Ok((during?, outcome))
         })
     }
 
@@ -79,14 +79,14 @@ impl Stage {
 fn a_participant_follows_one_that_has_committed() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
     let stop = stage.cluster.proxy(3).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
-    let ((), told) = stage.with_client(|| {
+    let ((), outcome) = stage.with_client(|| {
         stop.wait(BOUND)?;
         eventually("node 2 has committed", BOUND, || Ok((stage.rows_on(2)? == 1).then_some(())))?;
         stage.cluster.on_node("kill", 1)?;
         stop.cut();
         Ok(())
     })?;
-    assert!(told.is_err(), "a killed server told something");
+    assert!(outcome.is_err(), "a killed server told something");
     stage.wait_until_finished(&[2, 3])?;
     assert_eq!((stage.rows_on(2)?, stage.rows_on(3)?), (1, 1));
     Ok(())
@@ -96,14 +96,14 @@ fn a_participant_follows_one_that_has_committed() -> anyhow::Result<()> {
 fn a_participant_follows_one_that_has_not_prepared() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
     let stop = stage.cluster.proxy(3).stop_at("PREPARE TRANSACTION", Moment::Request);
-    let ((), told) = stage.with_client(|| {
+    let ((), outcome) = stage.with_client(|| {
         stop.wait(BOUND)?;
         stage.wait_for_prepared(&[2], 1)?;
         stage.cluster.on_node("kill", 1)?;
         stop.cut();
         Ok(())
     })?;
-    assert!(told.is_err(), "a killed server told something");
+    assert!(outcome.is_err(), "a killed server told something");
     stage.wait_until_finished(&[2, 3])?;
     assert_eq!((stage.rows_on(2)?, stage.rows_on(3)?), (0, 0));
     Ok(())
@@ -113,7 +113,7 @@ fn a_participant_follows_one_that_has_not_prepared() -> anyhow::Result<()> {
 fn a_coordinator_that_only_seemed_lost_hears_that_it_was_given_up() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
     let stop = stage.cluster.proxy(3).stop_at("PREPARE TRANSACTION", Moment::Request);
-    let ((), told) = stage.with_client(|| {
+    let ((), outcome) = stage.with_client(|| {
         stop.wait(BOUND)?;
         stage.wait_for_prepared(&[2], 1)?;
         // Node 2 has prepared, cannot ask node 1, and asks node 3.
@@ -124,7 +124,7 @@ fn a_coordinator_that_only_seemed_lost_hears_that_it_was_given_up() -> anyhow::R
         stop.release();
         Ok(())
     })?;
-    let error = told.err().context("the transaction was given up")?;
+    let error = outcome.err().context("the transaction was given up")?;
     let error = db_error(&error).context("the server says so")?;
     assert_eq!(error.code().code(), "40001", "{error:?}");
     stage.cluster.proxy(1).refuse(false);
@@ -144,14 +144,14 @@ fn what_nobody_knows_is_shown_and_left_to_the_operator() -> anyhow::Result<()> {
     let recovery = pause_recovery(&stage.cluster)?;
     let stops = [2, 3]
         .map(|node| stage.cluster.proxy(node).stop_at("COMMIT PREPARED 'sc_", Moment::Request));
-    let ((), told) = stage.with_client(|| {
+    let ((), outcome) = stage.with_client(|| {
         stops.iter().try_for_each(|stop| stop.wait(BOUND))?;
         stage.cluster.on_node("kill", 1)?;
         stops.iter().for_each(|stop| stop.cut());
         Ok(())
     })?;
     drop(recovery);
-    assert!(told.is_err(), "a killed server told something");
+    assert!(outcome.is_err(), "a killed server told something");
     let two = stage.cluster.superuser(2)?;
     let in_doubt = |session: &Session| -> anyhow::Result<Vec<Option<String>>> {
         eventually("what is known is noted", BOUND, || {
@@ -197,7 +197,7 @@ fn an_operator_cannot_decide_against_a_node_that_knows() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
     let recovery = pause_recovery(&stage.cluster)?;
     let stop = stage.cluster.proxy(3).stop_at("COMMIT PREPARED 'sc_", Moment::Request);
-    let ((), told) = stage.with_client(|| {
+    let ((), outcome) = stage.with_client(|| {
         stop.wait(BOUND)?;
         let three = stage.cluster.superuser(3)?;
         let gid = three.value("SELECT gid FROM shardman.in_doubt")?;
@@ -208,7 +208,7 @@ fn an_operator_cannot_decide_against_a_node_that_knows() -> anyhow::Result<()> {
         Ok(())
     })?;
     drop(recovery);
-    told?;
+    outcome?;
     stage.wait_until_finished(&[1, 2, 3])?;
     assert_eq!(stage.cluster.session(3)?.integer("SELECT count(*) FROM t")?, 3);
     Ok(())

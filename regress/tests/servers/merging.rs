@@ -242,8 +242,8 @@ fn merge_means_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
     }
     for (sql, reason) in REFUSED {
         let error = nodes[0].failure(sql)?;
-        let told = error.detail().unwrap_or_default();
-        ensure!(error.code().code() == "0A000" && told.contains(reason), "{sql}: {error:?}");
+        let detail = error.detail().unwrap_or_default();
+        ensure!(error.code().code() == "0A000" && detail.contains(reason), "{sql}: {error:?}");
     }
     // Triggers fire once for a row, where it is, and a partition that moves is followed.
     nodes[1].run(

@@ -170,8 +170,11 @@ fn what_newer_versions_can_works_on_sharded_tables() -> anyhow::Result<()> {
     }
     for (_, statement, reason) in REFUSED.iter().filter(|it| it.0 <= version) {
         let error = session.failure(statement)?;
-        let told = error.detail().unwrap_or_default();
-        ensure!(error.code().code() == "0A000" && told.contains(reason), "{statement}: {error:?}");
+        let detail = error.detail().unwrap_or_default();
+        ensure!(
+            error.code().code() == "0A000" && detail.contains(reason),
+            "{statement}: {error:?}"
+        );
     }
     if version >= 17 {
         let shown = session.answer("EXPLAIN (MEMORY, COSTS OFF) SELECT * FROM t")?;

@@ -23,15 +23,15 @@ fn leaf_and_key(cluster: &TestCluster, node: u16) -> anyhow::Result<(String, i64
     Ok((leaf, key))
 }
 
-/// The present life of node `node`.
-fn life(cluster: &TestCluster, node: u16) -> anyhow::Result<String> {
+/// The present incarnation of node `node`.
+fn incarnation(cluster: &TestCluster, node: u16) -> anyhow::Result<String> {
     let directory = cluster.superuser(node)?.value("SHOW data_directory")?;
     let lives = std::fs::read_to_string(format!("{directory}/shardman/lives"))?;
-    Ok(lives.lines().last().context("no life is entered")?.to_owned())
+    Ok(lives.lines().last().context("no incarnation is entered")?.to_owned())
 }
 
 /// Leaves a row prepared on node `node` as a part of a transaction of node 1,
-/// `name` being life and xid; returns the row's key.
+/// `name` being incarnation and xid; returns the row's key.
 fn prepare_by_hand(
     cluster: &TestCluster,
     node: u16,
@@ -74,10 +74,11 @@ fn a_participant_whose_coordinator_decided_is_committed() -> anyhow::Result<()> 
     // The transaction stays open until it has that row, or recovery could roll the participant back.
     let coordinator = cluster.superuser(1)?;
     coordinator.run("BEGIN")?;
-    let (xid, life) = (coordinator.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
-    let key = prepare_by_hand(&cluster, 2, &format!("{life}_{xid}"), "2")?;
+    let (xid, incarnation) =
+        (coordinator.value("SELECT pg_current_xact_id()")?, incarnation(&cluster, 1)?);
+    let key = prepare_by_hand(&cluster, 2, &format!("{incarnation}_{xid}"), "2")?;
     coordinator.run(&format!(
-        "INSERT INTO shardman.commit_decision VALUES (1, {life}, {xid}, '{{2}}', NULL, now())"
+        "INSERT INTO shardman.commit_decision VALUES (1, {incarnation}, {xid}, '{{2}}', NULL, now())"
     ))?;
     coordinator.run("COMMIT")?;
     wait_until_none_is_in_doubt(&cluster, 2)?;
@@ -92,8 +93,9 @@ fn a_participant_whose_coordinator_did_not_decide_is_rolled_back() -> anyhow::Re
     let cluster = TestCluster::up(2)?;
     let first = cluster.session(1)?;
     first.run(TABLE)?;
-    let (xid, life) = (first.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
-    let key = prepare_by_hand(&cluster, 2, &format!("{life}_{xid}"), "2")?;
+    let (xid, incarnation) =
+        (first.value("SELECT pg_current_xact_id()")?, incarnation(&cluster, 1)?);
+    let key = prepare_by_hand(&cluster, 2, &format!("{incarnation}_{xid}"), "2")?;
     wait_until_none_is_in_doubt(&cluster, 2)?;
     assert_eq!(first.integer(&format!("SELECT count(*) FROM t WHERE id = {key}"))?, 0);
     Ok(())
@@ -106,8 +108,8 @@ fn a_running_coordinator_and_an_unknown_transaction_are_left_alone() -> anyhow::
     first.run(TABLE)?;
     first.run("BEGIN")?;
     let xid = first.value("SELECT pg_current_xact_id()")?;
-    let life = life(&cluster, 1)?;
-    prepare_by_hand(&cluster, 2, &format!("{life}_{xid}"), "2")?;
+    let incarnation = incarnation(&cluster, 1)?;
+    prepare_by_hand(&cluster, 2, &format!("{incarnation}_{xid}"), "2")?;
     let second = cluster.session(2)?;
     // Older than the grace period, and looked at again by hand.
     wait_until_old(&second)?;
@@ -118,9 +120,9 @@ fn a_running_coordinator_and_an_unknown_transaction_are_left_alone() -> anyhow::
     first.run("ROLLBACK")?;
     wait_until_none_is_in_doubt(&cluster, 2)?;
 
-    // A life that this data directory does not remember: a copy of it was
+    // An incarnation that this data directory does not remember: a copy of it was
     // brought back, which cannot know what became of the transaction.
-    prepare_by_hand(&cluster, 2, &format!("{}_{xid}", life.parse::<u64>()? + 1), "2")?;
+    prepare_by_hand(&cluster, 2, &format!("{}_{xid}", incarnation.parse::<u64>()? + 1), "2")?;
     wait_until_old(&second)?;
     assert_eq!(other.integer("SELECT shardman.recover_xacts()")?, 0);
     assert_eq!(second.integer("SELECT count(*) FROM shardman.in_doubt")?, 1);
@@ -141,8 +143,9 @@ fn a_silent_node_does_not_keep_the_others_waiting() -> anyhow::Result<()> {
         Ok((third.integer(sessions)? > 0).then_some(()))
     })?;
     cluster.on_node("pause", 3)?;
-    let (xid, life) = (first.value("SELECT pg_current_xact_id()")?, life(&cluster, 1)?);
-    prepare_by_hand(&cluster, 2, &format!("{life}_{xid}"), "2.3")?;
+    let (xid, incarnation) =
+        (first.value("SELECT pg_current_xact_id()")?, incarnation(&cluster, 1)?);
+    prepare_by_hand(&cluster, 2, &format!("{incarnation}_{xid}"), "2.3")?;
     let finished = eventually("node 2 is finished", BOUND, || {
         let left = "SELECT count(*) FROM shardman.in_doubt";
         Ok((cluster.session(2)?.integer(left)? == 0).then_some(()))
@@ -157,12 +160,12 @@ fn a_transaction_id_that_a_crash_gave_again_does_not_decide_for_the_former_one()
     let cluster = TestCluster::up(3)?;
     let first = cluster.session(1)?;
     first.run(TABLE)?;
-    let (former, xid) = (life(&cluster, 1)?, first.value("SELECT pg_current_xact_id()")?);
+    let (former, xid) = (incarnation(&cluster, 1)?, first.value("SELECT pg_current_xact_id()")?);
     cluster.on_node("kill", 1)?;
     cluster.on_node("start", 1)?;
-    // Prepared in the former life; the id of its transaction never reached the
-    // disk, and in this life another transaction has it, which commits.
-    let present = life(&cluster, 1)?;
+    // Prepared in the former incarnation; the id of its transaction never reached the
+    // disk, and in this incarnation another transaction has it, which commits.
+    let present = incarnation(&cluster, 1)?;
     assert_ne!(former, present);
     let third = cluster.session(3)?;
     cluster.superuser(1)?.run(&format!(

@@ -58,8 +58,8 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     {
         let error = three.failure(sql)?;
         ensure!(error.code().code() == "55000", "{sql}: {error:?}");
-        let told = format!("{} {}", error.message(), error.detail().unwrap_or_default());
-        ensure!(told.contains("old copy"), "{error:?}");
+        let text = format!("{} {}", error.message(), error.detail().unwrap_or_default());
+        ensure!(text.contains("old copy"), "{error:?}");
         // What it has is not to be thrown away on a hint.
         ensure!(error.hint().is_some_and(|hint| !hint.contains("drop")), "{error:?}");
     }
@@ -95,7 +95,7 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     })?;
     one.run("DROP TABLE gone")?;
 
-    // Made anew they work like others, with all that hangs on them.
+    // Recreated, they work like others, with all that hangs on them.
     let two = cluster.session(2)?;
     ensure!(cluster.superuser(2)?.integer("SELECT shardman.recreate_lost_partitions('t')")? == 1);
     ensure!(cluster.superuser(2)?.integer("SELECT shardman.recreate_lost_partitions('t')")? == 0);
@@ -115,7 +115,7 @@ fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::R
     schemas_are_equal(&[admin, cluster.superuser(2)?, cluster.superuser(3)?])
 }
 
-/// The restored server joins anew, as a node without partitions.
+/// The restored server joins again, as a node without partitions.
 fn comes_back(cluster: &TestCluster, one: &Session) -> anyhow::Result<()> {
     let (three, admin) = (cluster.session(3)?, cluster.superuser(1)?);
     // rm_node() has reached it: it has left.

@@ -45,7 +45,7 @@ fn everybody_loses_the_right_to_connect(
     superuser.run(
         "REVOKE ALL ON DATABASE postgres FROM PUBLIC; GRANT CONNECT ON DATABASE postgres TO app",
     )?;
-    // A session of its own, so that nodes connect anew.
+    // A session of its own, so that nodes connect again.
     assert_eq!(cluster.session(2)?.integer("SELECT count(*) FROM t")?, 0);
     superuser.run("GRANT CONNECT, TEMP ON DATABASE postgres TO PUBLIC")
 }

@@ -24,7 +24,7 @@ fn statistics_of_whole_tables_refresh_by_themselves_on_every_node() -> anyhow::R
             Ok((known == 25_000).then_some(()))
         })?;
     }
-    // Foreign leaves that are made anew get theirs again.
+    // Foreign leaves that are recreated get theirs again.
     let session = cluster.session(1)?;
     session.run("ALTER TABLE t ADD UNIQUE (k, v)")?;
     eventually("the planner knows all partitions", BOUND, || {

@@ -56,7 +56,7 @@ fn row_triggers_reach_all_that_their_session_does() -> anyhow::Result<()> {
     let mut session = cluster.session(1)?;
     session.run(AUDITED)?;
     rows_are_audited(&session)?;
-    // Partitions that are made anew have other columns than those made before.
+    // Partitions that are recreated have other columns than those made before.
     session.run(
         "ALTER TABLE doc DROP COLUMN gone; ALTER TABLE doc ADD UNIQUE (id, v); TRUNCATE doc",
     )?;

@@ -195,7 +195,7 @@ impl Server {
                 return Ok(());
             }
             if begun.elapsed() > BOUND {
-                bail!("the server has not read its configuration anew; look at its log");
+                bail!("the server has not reloaded its configuration; look at its log");
             }
             tokio::time::sleep(PAUSE).await;
         }

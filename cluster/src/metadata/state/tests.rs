@@ -281,10 +281,10 @@ fn the_position_of_a_sequence_goes_when_its_end_is_applied_everywhere() {
 #[test]
 fn limits_are_those_of_the_entry_that_founded_the_cluster() {
     let first = serde_json::to_value(found(ClusterId("c".into()), record(1))).unwrap();
-    let limits_with = |told: &[(&str, usize)]| {
+    let limits_with = |given: &[(&str, usize)]| {
         let mut entry = first.clone();
         entry["create_cluster"].as_object_mut().unwrap().remove("limits");
-        for (name, value) in told {
+        for (name, value) in given {
             entry["create_cluster"]["limits"][name] = (*value).into();
         }
         let mut metadata = Metadata::default();
@@ -292,8 +292,8 @@ fn limits_are_those_of_the_entry_that_founded_the_cluster() {
         *metadata.limits()
     };
     assert_eq!(limits_with(&[]), LogLimits::UNSPECIFIED);
-    let told = LogLimits { row_logs: 3, ..LogLimits::UNSPECIFIED };
-    assert_eq!(limits_with(&[("row_logs", 3)]), told);
+    let given = LogLimits { row_logs: 3, ..LogLimits::UNSPECIFIED };
+    assert_eq!(limits_with(&[("row_logs", 3)]), given);
 }
 
 #[test]

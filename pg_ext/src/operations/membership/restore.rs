@@ -193,7 +193,7 @@ fn refused(why: Unrestorable) -> Report {
     };
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the cluster cannot begin anew with these servers",
+        "the cluster cannot be restored with these servers",
     )
     .detail(format!("Reason: {why}."))
     .hint(hint)

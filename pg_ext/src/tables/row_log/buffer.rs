@@ -208,9 +208,9 @@ pub fn parts() -> Vec<Arc<RowPart>> {
             } else if !written.keys.is_empty() {
                 table.keys.push((written.base, written.keys.clone()));
             }
-            table.told.extend(&written.references.told);
-            if !written.references.untold.is_empty() {
-                table.untold.push((written.checked_after, written.references.untold.clone()));
+            table.declared.extend(&written.references.declared);
+            if !written.references.excluded.is_empty() {
+                table.excluded.push((written.checked_after, written.references.excluded.clone()));
             }
             changes.extend_from_slice(&written.table.0.to_be_bytes());
             changes.extend_from_slice(&(written.bytes.len() as u32).to_be_bytes());

@@ -44,9 +44,9 @@ pub struct Referred {
 /// A statement's effects on foreign keys, as hashes.
 pub struct Change {
     /// The hashes that the transaction declares in the log.
-    pub told: Vec<u64>,
+    pub declared: Vec<u64>,
     /// The hashes that no entry unseen by the transaction may have declared.
-    pub untold: Vec<u64>,
+    pub excluded: Vec<u64>,
 }
 
 impl References {
@@ -129,11 +129,11 @@ impl Change {
     pub fn between(old: &Referred, new: &Referred) -> Self {
         let refers = new.to.iter().filter(|it| !old.to.contains(it) || new.ambiguous.contains(it));
         let gone = old.by.iter().filter(|it| !new.by.contains(it) || old.ambiguous.contains(it));
-        let told = refers.clone().map(|hash| is_referred(*hash));
-        let untold = refers.map(|hash| is_gone(*hash));
+        let declared = refers.clone().map(|hash| is_referred(*hash));
+        let excluded = refers.map(|hash| is_gone(*hash));
         Change {
-            told: told.chain(gone.clone().map(|hash| is_gone(*hash))).collect(),
-            untold: untold.chain(gone.map(|hash| is_referred(*hash))).collect(),
+            declared: declared.chain(gone.clone().map(|hash| is_gone(*hash))).collect(),
+            excluded: excluded.chain(gone.map(|hash| is_referred(*hash))).collect(),
         }
     }
 }

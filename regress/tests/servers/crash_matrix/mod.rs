@@ -39,7 +39,7 @@ fn run(cases: &[(Boundary, Fault)]) -> anyhow::Result<()> {
     for (number, (boundary, fault)) in cases.iter().enumerate() {
         let outcome = stage.run(number, *boundary, *fault);
         match outcome {
-            Ok(told) => println!("{boundary:?}, {fault:?}: {told}"),
+            Ok(outcome) => println!("{boundary:?}, {fault:?}: {outcome:?}"),
             Err(error) => {
                 println!("{boundary:?}, {fault:?}: FAILED: {error:#}");
                 failures.push(format!("{boundary:?}, {fault:?}: {error:#}"));

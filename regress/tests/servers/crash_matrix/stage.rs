@@ -1,11 +1,10 @@
 //! A cluster on which one case after another is played.
 
-use std::fmt;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use regress::{Moment, Stop, TestCluster, db_error, eventually};
+use regress::{Moment, Outcome, Stop, TestCluster, eventually};
 
 use crate::crash_matrix::boundary::Boundary;
 use crate::crash_matrix::fault::Fault;
@@ -20,24 +19,6 @@ const RECOVERY_BOUND: Duration = Duration::from_secs(30);
 const RESTART_BOUND: Duration = Duration::from_secs(60);
 /// How long a paused node is away: longer than recovery's interval.
 const PAUSE: Duration = Duration::from_millis(2500);
-
-/// What the client knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    Committed,
-    Aborted,
-    Nothing,
-}
-
-impl fmt::Display for Told {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Told::Committed => "told: committed",
-            Told::Aborted => "told: aborted",
-            Told::Nothing => "told nothing",
-        })
-    }
-}
 
 pub struct Stage {
     cluster: TestCluster,
@@ -68,30 +49,30 @@ impl Stage {
     }
 
     /// Plays one case and checks what comes of it.
-    pub fn run(&self, number: usize, boundary: Boundary, fault: Fault) -> anyhow::Result<Told> {
+    pub fn run(&self, number: usize, boundary: Boundary, fault: Fault) -> anyhow::Result<Outcome> {
         let client = self.cluster.session(COORDINATOR)?;
         let backend = client.integer("SELECT pg_backend_pid()")?;
         // The sessions to the participants exist, so that only a commit is going on.
         client.run("SELECT count(*) FROM t")?;
-        let told = thread::scope(|scope| -> anyhow::Result<Told> {
+        let outcome = thread::scope(|scope| -> anyhow::Result<Outcome> {
             let stops = self.stops(boundary);
             let preparation = self.prepare_recovery(boundary)?;
             if boundary == Boundary::Decision {
                 self.hold_decisions(true)?;
             }
             let work = self.transaction(number)?;
-            let client = scope.spawn(move || tell(client.run(&work)));
+            let client = scope.spawn(move || Outcome::of(client.run(&work)));
             if let Some(lost) = preparation {
                 lost.wait(MESSAGE_BOUND).context("before recovery")?;
                 // What follows is recovery's.
                 let stops = self.stops_in_recovery(boundary);
                 lost.cut();
-                let told = join(client)?;
+                let outcome = join(client)?;
                 for stop in &stops {
                     stop.wait(MESSAGE_BOUND)?;
                 }
                 self.strike(boundary, fault, backend, &stops)?;
-                return Ok(told);
+                return Ok(outcome);
             }
             for stop in &stops {
                 stop.wait(MESSAGE_BOUND)?;
@@ -103,9 +84,9 @@ impl Stage {
             join(client)
         });
         self.bring_back()?;
-        let told = told?;
-        self.check(number, told)?;
-        Ok(told)
+        let outcome = outcome?;
+        self.check(number, outcome)?;
+        Ok(outcome)
     }
 
     /// Finishes by hand what a failed case left, for the next one.
@@ -252,22 +233,22 @@ impl Stage {
         })
     }
 
-    fn check(&self, number: usize, told: Told) -> anyhow::Result<()> {
+    fn check(&self, number: usize, outcome: Outcome) -> anyhow::Result<()> {
         eventually("nothing is prepared", RECOVERY_BOUND, || {
             Ok((self.sum("SELECT count(*) FROM pg_prepared_xacts")? == 0).then_some(()))
         })?;
-        let expected: &[i64] = match told {
-            Told::Committed => &[3],
-            Told::Aborted => &[0],
-            Told::Nothing => &[0, 3],
+        let expected: &[i64] = match outcome {
+            Outcome::Committed => &[3],
+            Outcome::Aborted => &[0],
+            Outcome::Unknown => &[0, 3],
         };
         let mut seen = Vec::new();
         for node in 1..=NODES {
             let session = self.cluster.session(node)?;
             seen.push(session.integer(&format!("SELECT count(*) FROM t WHERE v = {number}"))?);
         }
-        ensure!(seen.iter().all(|rows| *rows == seen[0]), "nodes see {seen:?} rows; {told}");
-        ensure!(expected.contains(&seen[0]), "{} of 3 rows; {told}", seen[0]);
+        ensure!(seen.iter().all(|rows| *rows == seen[0]), "nodes see {seen:?} rows; {outcome:?}");
+        ensure!(expected.contains(&seen[0]), "{} of 3 rows; {outcome:?}", seen[0]);
         Ok(())
     }
 
@@ -283,20 +264,6 @@ impl Stage {
     }
 }
 
-fn join(client: thread::ScopedJoinHandle<'_, Told>) -> anyhow::Result<Told> {
+fn join(client: thread::ScopedJoinHandle<'_, Outcome>) -> anyhow::Result<Outcome> {
     client.join().map_err(|_| anyhow::anyhow!("the client panicked"))
-}
-
-/// Only an error of the server says that a transaction was rolled back, and
-/// not one that says the outcome is unknown.
-fn tell(outcome: anyhow::Result<()>) -> Told {
-    match outcome {
-        Ok(()) => Told::Committed,
-        Err(error) => match db_error(&error) {
-            Some(error) if error.code().code() != "08007" && error.severity() == "ERROR" => {
-                Told::Aborted
-            }
-            _ => Told::Nothing,
-        },
-    }
 }

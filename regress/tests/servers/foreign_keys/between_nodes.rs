@@ -293,7 +293,7 @@ fn rows_count_that_are_prepared_only(cluster: &TestCluster) -> anyhow::Result<()
     writer.run("DROP TABLE child, parent")
 }
 
-/// `pg_upgrade` makes constraints anew, without the triggers that keep them.
+/// `pg_upgrade` recreates constraints, without the triggers that keep them.
 fn triggers_come_back(cluster: &TestCluster) -> anyhow::Result<()> {
     let session = cluster.session(2)?;
     session.run(&format!("CREATE TABLE parent (id int PRIMARY KEY) {OPTIONS};
@@ -358,7 +358,7 @@ fn types_of_a_session_are_not_used(cluster: &TestCluster) -> anyhow::Result<()> 
     session.run("DROP TABLE child, other, parent")
 }
 
-/// Those that have moved are made anew.
+/// Those that have moved are recreated.
 fn partitions_lack_dropped_columns(cluster: &TestCluster) -> anyhow::Result<()> {
     let session = cluster.session(1)?;
     session.run(&format!(

@@ -1,4 +1,4 @@
-//! Replicas change with their tables, and are made anew where they cannot.
+//! Replicas change with their tables, and are rebuilt where they cannot.
 
 use anyhow::{Context, ensure};
 use regress::{Moment, Session, TestCluster, eventually, key_on_node};
@@ -80,7 +80,7 @@ fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Resul
             )?;
             are_equal(&all)?;
             have_indexes(&all)?;
-            ensure!(made(&all)? == before, "replicas were made anew");
+            ensure!(made(&all)? == before, "replicas were rebuilt");
             Ok(())
         };
         check().context(*statement)?;
@@ -98,7 +98,7 @@ fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Resul
     have_replicas(&all[..2])?;
     let before = made(&all[..2])?;
     all[0].run("ALTER TABLE t ADD late int DEFAULT 3; UPDATE t SET late = 4")?;
-    ensure!(made(&all[..2])? == before, "replicas were made anew");
+    ensure!(made(&all[..2])? == before, "replicas were rebuilt");
     are_equal(&all[..2])
 }
 
@@ -120,14 +120,14 @@ fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
     std::thread::scope(|scope| {
         let altering = scope.spawn(|| source.run("ALTER TABLE t ADD more int DEFAULT 5"));
         eventually("the change has come to the holder", BOUND, || {
-            let told = "SELECT count(*) FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*ADD more'";
-            Ok((watcher.integer(told)? > 0).then_some(()))
+            let applying = "SELECT count(*) FROM pg_stat_activity WHERE query ~ '^SET shardman.apply.*ADD more'";
+            Ok((watcher.integer(applying)? > 0).then_some(()))
         })?;
         blocker.run("COMMIT")?;
         altering.join().expect("the session's thread")
     })?;
     are_equal(&all)?;
-    ensure!(made(&all)? == before, "replicas were made anew");
+    ensure!(made(&all)? == before, "replicas were rebuilt");
 
     source.run(
         "ALTER TABLE t ADD raw bytea DEFAULT 'a'; INSERT INTO t SELECT generate_series(1001, 1020)",
@@ -169,7 +169,7 @@ fn a_replica_is_kept_if_its_cache_entry_is_rebuilt_while_its_indexes_are_opened(
     })?;
     blocker.run("COMMIT")?;
     are_equal(&all)?;
-    ensure!(made(&all)? == before, "replicas were made anew");
+    ensure!(made(&all)? == before, "replicas were rebuilt");
     Ok(())
 }
 
@@ -190,7 +190,7 @@ fn replicas_change_with_their_tables_amid_transfers() -> anyhow::Result<()> {
         })
     })?;
     are_equal(&all)?;
-    ensure!(made(&all)? == before, "replicas were made anew");
+    ensure!(made(&all)? == before, "replicas were rebuilt");
     Ok(())
 }
 

@@ -78,7 +78,7 @@ fn compare(holder: &Session, all: &[&Session]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives all tables so many replicas, and waits for them. Those on a node that is gone are soon made anew.
+/// Gives all tables so many replicas, and waits for them. Those on a node that is gone are soon rebuilt.
 pub fn keep_replicas(cluster: &TestCluster, count: u16) -> anyhow::Result<Vec<Session>> {
     let all = (1..=NODES).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
     for (node, session) in (1..).zip(&all) {

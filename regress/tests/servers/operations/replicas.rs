@@ -39,7 +39,7 @@ fn lose_disks(rounds: u16) -> anyhow::Result<()> {
             let refused = client.failure(&format!("INSERT INTO person VALUES (0, '{name}')"))?;
             ensure!(refused.code().code() == "23505", "{refused:?}");
         }
-        // Those that are missing now are made anew.
+        // Those that are missing now are rebuilt.
         have_replicas(&[&one, &other])?;
         are_equal(&[&one, &other])?;
         amid_transfers(&through, || lost.replace())?;
@@ -154,7 +154,7 @@ fn a_node_that_comes_back_has_replicas_again() -> anyhow::Result<()> {
     })?;
     let three = eventually("it is back", BOUND, || cluster.session(3).map(Some))?;
     have_replicas(&[&one, &two, &three])?;
-    ensure!(three.value(made)? == before, "its replicas were made anew");
+    ensure!(three.value(made)? == before, "its replicas were rebuilt");
     are_equal(&[&one, &two, &three])?;
     drop(three);
 

@@ -1,4 +1,4 @@
-//! A server dies at each step of each job that makes a table anew.
+//! A server dies at each step of each job that rebuilds a table.
 //!
 //! The job's workers on node 1 stop at a step for an advisory lock: in an event trigger, or in a check of
 //! the table's rows.

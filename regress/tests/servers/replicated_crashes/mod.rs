@@ -19,8 +19,9 @@ const KEYLESS: &str = "";
 fn run(key: &str, cases: &[Case], alone: &[u16]) -> anyhow::Result<()> {
     let stage = Stage::set_up(key)?;
     for (number, case) in (1..).zip(cases) {
-        let told = stage.run(number, *case).map_err(|error| error.context(format!("{case:?}")))?;
-        println!("{case:?}: {told:?}");
+        let outcome =
+            stage.run(number, *case).map_err(|error| error.context(format!("{case:?}")))?;
+        println!("{case:?}: {outcome:?}");
     }
     for node in alone {
         stage.cut_off(*node).map_err(|error| error.context(format!("node {node} alone")))?;

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use regress::{Session, TestCluster, db_error, eventually};
+use regress::{Outcome, Session, TestCluster, eventually};
 
 use crate::replicated_crashes::case::{Case, Fault};
 
@@ -15,14 +15,6 @@ const MESSAGE_BOUND: Duration = Duration::from_secs(20);
 const RETURN_BOUND: Duration = Duration::from_secs(60);
 /// Longer than recovery's interval.
 const PAUSE: Duration = Duration::from_millis(2500);
-
-/// What the client knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    Committed,
-    Aborted,
-    Nothing,
-}
 
 pub struct Stage {
     cluster: TestCluster,
@@ -40,17 +32,17 @@ impl Stage {
     }
 
     /// Plays one case, then writes on every node, and compares the copies.
-    pub fn run(&self, number: usize, case: Case) -> anyhow::Result<Told> {
+    pub fn run(&self, number: usize, case: Case) -> anyhow::Result<Outcome> {
         let client = self.cluster.session(WRITER)?;
         // The sessions to the other nodes exist.
         client.run("UPDATE t SET n = n WHERE id < -8")?;
-        let told = thread::scope(|scope| -> anyhow::Result<Told> {
+        let outcome = thread::scope(|scope| -> anyhow::Result<Outcome> {
             let proxy = self.cluster.proxy(case.step.node());
             let stop = proxy.stop_at(case.step.statement(), case.moment);
             let work = format!(
                 "BEGIN; UPDATE t SET n = {number} WHERE id <= 0; INSERT INTO t VALUES ({number}, 0); COMMIT"
             );
-            let client = scope.spawn(move || tell(client.run(&work)));
+            let client = scope.spawn(move || Outcome::of(client.run(&work)));
             stop.wait(MESSAGE_BOUND)?;
             match case.fault {
                 Fault::Kill(node) => drop(self.cluster.on_node("kill", node)?),
@@ -66,9 +58,9 @@ impl Stage {
             client.join().map_err(|_| anyhow::anyhow!("the client panicked"))
         });
         let nodes = self.bring_back()?;
-        let told = told?;
-        self.check(number, told, &nodes)?;
-        Ok(told)
+        let outcome = outcome?;
+        self.check(number, outcome, &nodes)?;
+        Ok(outcome)
     }
 
     /// Node `alone` and the other two do not reach each other for a while, and
@@ -125,39 +117,28 @@ impl Stage {
         (1..=3).map(open).collect()
     }
 
-    fn check(&self, number: usize, told: Told, nodes: &[Session]) -> anyhow::Result<()> {
+    fn check(&self, number: usize, outcome: Outcome, nodes: &[Session]) -> anyhow::Result<()> {
         for (id, node) in (-3..).zip(nodes) {
             node.run(&format!("UPDATE t SET n = n + 1000 WHERE id = {id}"))
-                .with_context(|| format!("after {told:?}"))?;
+                .with_context(|| format!("after {outcome:?}"))?;
         }
         let differences = nodes[0].rows("SELECT * FROM shardman.check_replicated('t')")?;
-        ensure!(differences.is_empty(), "{told:?}, and then {differences:?}");
+        ensure!(differences.is_empty(), "{outcome:?}, and then {differences:?}");
         for node in nodes {
             let written = node.integer(&format!("SELECT count(*) FROM t WHERE id = {number}"))?;
             let updated = node.integer(&format!(
                 "SELECT count(*) FROM t WHERE id <= 0 AND n IN ({number}, {number} + 1000)"
             ))?;
-            let is_as_told = match (written, updated) {
-                (1, 10) => told != Told::Aborted,
-                (0, 0) => told != Told::Committed,
+            let is_as_reported = match (written, updated) {
+                (1, 10) => outcome != Outcome::Aborted,
+                (0, 0) => outcome != Outcome::Committed,
                 _ => false,
             };
-            ensure!(is_as_told, "{told:?}, but {written} rows inserted and {updated} changed");
+            ensure!(
+                is_as_reported,
+                "{outcome:?}, but {written} rows inserted and {updated} changed"
+            );
         }
         Ok(())
-    }
-}
-
-/// Only an error of the server says that a transaction was rolled back, and
-/// not one that says the outcome is unknown.
-fn tell(outcome: anyhow::Result<()>) -> Told {
-    match outcome {
-        Ok(()) => Told::Committed,
-        Err(error) => match db_error(&error) {
-            Some(error) if error.code().code() != "08007" && error.severity() == "ERROR" => {
-                Told::Aborted
-            }
-            _ => Told::Nothing,
-        },
     }
 }

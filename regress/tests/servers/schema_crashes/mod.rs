@@ -14,7 +14,7 @@ fn run(cases: &[Case]) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     for (number, case) in cases.iter().enumerate() {
         match stage.run(number, *case) {
-            Ok(told) => println!("{case:?}: told {told:?}"),
+            Ok(outcome) => println!("{case:?}: {outcome:?}"),
             Err(error) => {
                 println!("{case:?}: FAILED: {error:#}");
                 failures.push(format!("{case:?}: {error:#}"));

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use regress::{Failpoint, Moment, Session, Stop, TestCluster, db_error, eventually, key_on_node};
+use regress::{Failpoint, Moment, Outcome, Session, Stop, TestCluster, eventually, key_on_node};
 
 use crate::schema_crashes::case::{Boundary, Case, Fault, Work};
 use crate::waiting::pause_worker;
@@ -22,14 +22,6 @@ const RESTART_BOUND: Duration = Duration::from_secs(60);
 /// Longer than a token lives without renewal.
 const LONG_PAUSE: Duration = Duration::from_secs(6);
 const SHORT_PAUSE: Duration = Duration::from_millis(2500);
-
-/// What the client knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    Committed,
-    Aborted,
-    Nothing,
-}
 
 pub struct Stage {
     cluster: TestCluster,
@@ -51,24 +43,24 @@ impl Stage {
     }
 
     /// Plays one case and checks what comes of it.
-    pub fn run(&self, number: usize, case: Case) -> anyhow::Result<Told> {
+    pub fn run(&self, number: usize, case: Case) -> anyhow::Result<Outcome> {
         let (work, boundary, fault) = case;
         let column = format!("c{number}");
         let sql = self.statements(work, &column, number);
-        let told = if let Boundary::Replay(moment) = boundary {
+        let outcome = if let Boundary::Replay(moment) = boundary {
             self.cluster.on_node("kill", PARTICIPANT)?;
             self.session(COORDINATOR)?.run(&sql)?;
             let stop = self.cluster.proxy(PARTICIPANT).stop_at("claim_schema_change", moment);
             self.cluster.on_node("start", PARTICIPANT)?;
             stop.wait(RESTART_BOUND)?;
             self.strike(fault, None, &[stop])?;
-            Told::Committed
+            Outcome::Committed
         } else {
             self.interrupt(&sql, boundary, fault)?
         };
         self.bring_back()?;
-        self.check(work, &column, number, told)?;
-        Ok(told)
+        self.check(work, &column, number, outcome)?;
+        Ok(outcome)
     }
 
     fn statements(&self, work: Work, column: &str, number: usize) -> String {
@@ -85,7 +77,7 @@ impl Stage {
         }
     }
 
-    fn interrupt(&self, sql: &str, boundary: Boundary, fault: Fault) -> anyhow::Result<Told> {
+    fn interrupt(&self, sql: &str, boundary: Boundary, fault: Fault) -> anyhow::Result<Outcome> {
         let client = self.session(COORDINATOR)?;
         let backend = client.integer("SELECT pg_backend_pid()")?;
         // The sessions to the participants exist.
@@ -98,7 +90,7 @@ impl Stage {
         };
         let stop = self.cluster.proxy(PARTICIPANT).stop_at(part, moment);
         thread::scope(|scope| {
-            let work = scope.spawn(|| tell(client.run(sql)));
+            let work = scope.spawn(|| Outcome::of(client.run(sql)));
             stop.wait(MESSAGE_BOUND)?;
             let paused = match boundary {
                 Boundary::Accepted => {
@@ -239,7 +231,13 @@ impl Stage {
         Ok(())
     }
 
-    fn check(&self, work: Work, column: &str, number: usize, told: Told) -> anyhow::Result<()> {
+    fn check(
+        &self,
+        work: Work,
+        column: &str,
+        number: usize,
+        outcome: Outcome,
+    ) -> anyhow::Result<()> {
         let column_exists = format!(
             "SELECT count(*) FROM pg_attribute WHERE attrelid = 't'::regclass AND attname = '{column}'"
         );
@@ -265,31 +263,17 @@ impl Stage {
             Ok(Some((seen[0].2, seen[0].3)))
         })?;
         let rows = if work == Work::WithRows { i64::from(NODES) } else { 0 };
-        let expected: &[(i64, i64)] = match told {
-            Told::Committed => &[(1, rows)],
-            Told::Aborted => &[(0, 0)],
-            Told::Nothing => &[(1, rows), (0, 0)],
+        let expected: &[(i64, i64)] = match outcome {
+            Outcome::Committed => &[(1, rows)],
+            Outcome::Aborted => &[(0, 0)],
+            Outcome::Unknown => &[(1, rows), (0, 0)],
         };
         ensure!(
             expected.contains(&outcome),
-            "{} columns and {} rows of the transaction, told {told:?}",
+            "{} columns and {} rows of the transaction, {outcome:?}",
             outcome.0,
             outcome.1
         );
         Ok(())
-    }
-}
-
-/// Only an error of the server says that a transaction was rolled back, and
-/// not one that says the outcome is unknown.
-fn tell(outcome: anyhow::Result<()>) -> Told {
-    match outcome {
-        Ok(()) => Told::Committed,
-        Err(error) => match db_error(&error) {
-            Some(error) if error.code().code() != "08007" && error.severity() == "ERROR" => {
-                Told::Aborted
-            }
-            _ => Told::Nothing,
-        },
     }
 }
