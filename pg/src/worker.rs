@@ -68,12 +68,26 @@ pub fn begin_dynamic(database: &str) -> &'static str {
 
 /// Gives a setting of this process a default that neither RESET nor a reload of the configuration
 /// changes.
-#[allow(unsafe_code)]
 pub fn fix_setting((name, value): (&str, &str)) {
-    let [name, value] = [name, value].map(|it| CString::new(it).expect("a setting has no NUL"));
-    let (context, source) = (pg_sys::GucContext::PGC_USERSET, pg_sys::GucSource::PGC_S_OVERRIDE);
-    // SAFETY: `name` and `value` are C strings, which PostgreSQL copies.
-    unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
+    set_default(name, Some(value), pg_sys::GucSource::PGC_S_OVERRIDE);
+}
+
+/// Keeps reloads from changing a setting of this process. The value still counts as the server's, not a session's.
+pub fn keep_setting(name: &str) {
+    set_default(name, None, pg_sys::GucSource::PGC_S_ARGV);
+}
+
+#[allow(unsafe_code)]
+fn set_default(name: &str, value: Option<&str>, source: pg_sys::GucSource::Type) {
+    let c_string = |text| CString::new(text).expect("a setting has no NUL");
+    let (name, value) = (c_string(name), value.map(c_string));
+    // SAFETY: all pointers are to C strings, and PostgreSQL copies the new value before it frees the current one.
+    unsafe {
+        let value = value
+            .as_ref()
+            .map_or_else(|| pg_sys::GetConfigOption(name.as_ptr(), false, false), |it| it.as_ptr());
+        pg_sys::SetConfigOption(name.as_ptr(), value, pg_sys::GucContext::PGC_USERSET, source);
+    }
 }
 
 /// Takes an advisory lock until this process ends, so that a worker whose launcher was lost never runs beside its

@@ -43,6 +43,8 @@ pub fn run(work: fn()) {
 pub fn run_dynamic(work: fn(&str)) {
     let argument = pg::worker::begin_dynamic(&settings::database());
     set_up_session();
+    // An open stream goes on printing values with the settings that it began with.
+    environment::OF_USERS_CODE.into_iter().for_each(pg::worker::keep_setting);
     work(argument);
 }
 

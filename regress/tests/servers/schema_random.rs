@@ -112,6 +112,8 @@ fn schema_changes_end_while_nodes_restart() -> anyhow::Result<()> {
     let seconds = std::env::var("SHARDMAN_RANDOM_SECONDS").ok();
     let long = Duration::from_secs(seconds.map_or(Ok(LONG), |seconds| seconds.parse())?);
     let cluster = TestCluster::up(3)?;
+    // One server raises these, too, for example when DROP TABLE meets GRANT.
+    cluster.tolerate_internal_error("tuple concurrently");
     set_stage(&cluster.session(1)?)?;
     let begun = Instant::now();
     thread::scope(|scope| {
