@@ -82,3 +82,10 @@ pub fn set_setting(name: &str, value: &str) -> Result<(), Report> {
     }
     Ok(())
 }
+
+/// The value of a setting; empty if there is no such setting.
+#[allow(unsafe_code)]
+pub fn value_of(name: &CStr) -> String {
+    // SAFETY: the lookup returns a C string or null.
+    unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), true, false)) }
+}

@@ -35,6 +35,7 @@ pub mod transition;
 pub mod tuples;
 pub mod txn_local;
 pub mod wait;
+pub mod wal;
 pub mod walk;
 pub mod worker;
 

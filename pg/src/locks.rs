@@ -1,5 +1,7 @@
 //! Heavyweight locks. A mode is a constant such as `pg_sys::AccessShareLock`.
 
+use std::ptr::null_mut;
+
 use pgrx::pg_sys::{self, Oid};
 
 /// Locks a relation until the transaction ends.
@@ -49,4 +51,11 @@ pub fn advisory_tag(class: u16, first: u32, second: u32) -> pg_sys::LOCKTAG {
         locktag_type: pg_sys::LockTagType::LOCKTAG_ADVISORY as u8,
         locktag_lockmethodid: pg_sys::USER_LOCKMETHOD as u8,
     }
+}
+
+/// Waits until a transaction of this server has ended.
+#[allow(unsafe_code)]
+pub fn wait_for_transaction(xid: pg_sys::TransactionId) {
+    // SAFETY: with `XLTW_None` the function reads neither pointer.
+    unsafe { pg_sys::XactLockTableWait(xid, null_mut(), null_mut(), pg_sys::XLTW_Oper::XLTW_None) }
 }

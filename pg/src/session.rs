@@ -5,7 +5,7 @@ use pgrx::prelude::*;
 
 use crate::compat::raw;
 use crate::error::report::Report;
-use crate::strings;
+use crate::{syscache, transaction};
 
 /// Whether this server is in recovery.
 #[allow(unsafe_code)]
@@ -29,10 +29,8 @@ pub fn process_id() -> i32 {
 }
 
 /// Whether this process is a background worker.
-#[allow(unsafe_code)]
 pub fn is_background_worker() -> bool {
-    // SAFETY: only this process's main thread writes the state that is read.
-    unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BG_WORKER }
+    backend_type() == pg_sys::BackendType::B_BG_WORKER
 }
 
 /// The current user.
@@ -43,10 +41,8 @@ pub fn user_id() -> Oid {
 }
 
 /// The current user's name.
-#[allow(unsafe_code)]
 pub fn current_user() -> String {
-    // SAFETY: the current user exists, and its name is returned as a C string.
-    unsafe { strings::text_of(pg_sys::GetUserNameFromId(pg_sys::GetUserId(), false)) }
+    syscache::role_name(user_id())
 }
 
 /// Whether the current user is a superuser.
@@ -78,14 +74,19 @@ pub fn transaction_start() -> i64 {
 }
 
 /// Refuses `function` in a transaction block: its effect does not roll back, or it waits for what the block may hold.
-#[allow(unsafe_code)]
 pub fn not_in_a_block(function: &str) -> Result<(), Report> {
-    // SAFETY: only this process's main thread writes the state that is read.
-    if unsafe { pg_sys::IsTransactionBlock() } {
+    if transaction::is_in_block() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
             format!("{function} cannot run inside a transaction block"),
         ));
     }
     Ok(())
+}
+
+/// The kind of this process.
+#[allow(unsafe_code)]
+pub fn backend_type() -> pg_sys::BackendType::Type {
+    // SAFETY: only this process's main thread writes the variable.
+    unsafe { pg_sys::MyBackendType }
 }

@@ -5,10 +5,8 @@ use pgrx::pg_sys::{self, Oid};
 use crate::strings::text_of;
 
 /// The name of a relation's schema; empty if there is no such relation.
-#[allow(unsafe_code)]
 pub fn schema_name_of(rel: Oid) -> String {
-    // SAFETY: the lookup takes any OID, and returns a C string or null.
-    unsafe { text_of(pg_sys::get_namespace_name(pg_sys::get_rel_namespace(rel))) }
+    schema_name(schema_of(rel))
 }
 
 /// A relation's name without schema and quotes; empty if there is no such relation.
@@ -100,4 +98,18 @@ pub fn invalidate_relation(rel: Oid) {
 pub fn invalidate_plans() {
     // SAFETY: the function takes no pointer, and pgrx guards the call against errors.
     unsafe { pg_sys::ResetPlanCache() }
+}
+
+/// Lets the next read of a catalogue see what has been committed until then.
+#[allow(unsafe_code)]
+pub fn invalidate_catalog_snapshot() {
+    // SAFETY: scans that are open have registered their snapshots.
+    unsafe { pg_sys::InvalidateCatalogSnapshot() }
+}
+
+/// The name of a relation's tablespace; empty for the default of the database.
+#[allow(unsafe_code)]
+pub fn tablespace_name_of(rel: Oid) -> String {
+    // SAFETY: both lookups take any OID, and the name is a C string or null.
+    unsafe { text_of(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(rel))) }
 }

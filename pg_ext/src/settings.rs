@@ -4,6 +4,7 @@ use std::ffi::{CStr, CString};
 use std::time::Duration;
 
 use cluster::sharding::MAX_REPLICAS;
+use pg::syscache;
 use pgrx::prelude::*;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
@@ -413,8 +414,7 @@ pub fn define() {
 #[allow(unsafe_code)]
 fn define_global_advisory_locks() {
     unsafe extern "C-unwind" fn forget_plans(_value: bool, _extra: *mut std::ffi::c_void) {
-        // SAFETY: guarded; marks the plans that are kept, and raises nothing.
-        unsafe { pg_sys::ResetPlanCache() }
+        syscache::invalidate_plans()
     }
     // SAFETY: the function may be called whenever a setting is changed.
     unsafe {

@@ -4,10 +4,8 @@
 //! text. Without its schema in the search path, that of `text` would be taken for that of `citext`.
 
 use cluster::environment::{ARRAY_NULLS, NO_BROADCAST, OPERATOR_SCHEMAS};
-use pg::Report;
 use pg::guc::with_settings;
-use pg::strings::text_of;
-use pgrx::prelude::*;
+use pg::{Report, guc};
 
 use super::event_triggers::EventTriggers;
 use super::queries;
@@ -22,11 +20,9 @@ pub fn as_printed<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Repo
 }
 
 /// The current search path with the schemas of such operators; `None` if there are none.
-#[allow(unsafe_code)]
 pub fn search_path() -> Result<Option<String>, Report> {
     Ok(queries::look_up::<String>(OPERATOR_SCHEMAS, &[])?.map(|schemas| {
-        // SAFETY: the setting's variable is a C string.
-        let own = unsafe { text_of(pg_sys::namespace_search_path) };
+        let own = guc::value_of(c"search_path");
         format!("{}, {schemas}", if own.trim().is_empty() { "pg_catalog" } else { &own })
     }))
 }

@@ -137,8 +137,7 @@ pub unsafe fn managed_tablespace(statement: *mut pg_sys::Node) -> Result<Option<
 
 /// The tablespace of a table, if it was created on every node.
 pub fn common_tablespace_of(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
-    // SAFETY: the lookups take any OID, and return a C string or null.
-    let name = unsafe { text_of(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(rel))) };
+    let name = syscache::tablespace_name_of(rel);
     Ok((!name.is_empty() && is_on_every_node(&name)?).then_some(name))
 }
 

@@ -3,7 +3,7 @@
 use std::ffi::CStr;
 use std::path::PathBuf;
 
-use pg::{OrRaise, Report, strings};
+use pg::{OrRaise, Report, guc};
 use pgrx::prelude::*;
 use x509_parser::pem::Pem;
 
@@ -11,10 +11,7 @@ use x509_parser::pem::Pem;
 #[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn certificate_end() -> Option<i64> {
-    let setting = |name: &CStr| {
-        // SAFETY: a guarded lookup of a setting that every server has; the text is copied.
-        unsafe { strings::text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
-    };
+    let setting = |name: &CStr| guc::value_of(name);
     if setting(c"ssl") != "on" {
         return None;
     }

@@ -43,7 +43,6 @@ pub fn wait_for_returned_nodes() -> Result<(), Report> {
 }
 
 /// Polls `condition` with a fresh snapshot until it holds. The wait has a timeout and can be canceled.
-#[allow(unsafe_code)]
 pub fn wait_for_catalogs(
     mut condition: impl FnMut() -> Result<bool, Report>,
     what: &str,
@@ -63,8 +62,7 @@ pub fn wait_for_catalogs(
             .hint("Look at shardman.raft_status on every node and at the server logs."));
         }
         // Nobody should have to wait for a snapshot that served only for polling.
-        // SAFETY: PostgreSQL takes a new catalogue snapshot when it needs one.
-        unsafe { pg_sys::InvalidateCatalogSnapshot() };
+        syscache::invalidate_catalog_snapshot();
         wait::pause(WaitEvent::CatalogUpdate, CATALOG_POLL_INTERVAL);
     }
 }

@@ -11,7 +11,7 @@ use pg::relation::{printed_name, relation_of};
 use pg::session::{is_standby, is_superuser};
 use pg::shared_memory::Shared;
 use pg::wait::WaitEvent;
-use pg::{Report, clock, syscache, wait};
+use pg::{Report, clock, session, syscache, wait};
 use pgrx::prelude::*;
 use raft::{RaftError, Request};
 
@@ -115,10 +115,8 @@ fn is_of_a_client() -> bool {
     !is_own_work() && has_client()
 }
 
-#[allow(unsafe_code)]
 fn has_client() -> bool {
-    // SAFETY: only this backend's main thread writes the variable.
-    let is_backend = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
+    let is_backend = session::backend_type() == pg_sys::BackendType::B_BACKEND;
     is_backend && database::in_cluster_database() && !is_node_session()
 }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use cluster::standby_sync::is_ours;
 use pg::shared_memory::Shared;
 use pg::strings::text_of;
-use pg::{compat, session};
+use pg::{compat, session, wal};
 use pgrx::prelude::*;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
@@ -60,7 +60,6 @@ pub fn note(commit: pg_sys::XLogRecPtr) {
 }
 
 /// Whether followers that are in sync may lack a commit that is visible here. Raises nothing.
-#[allow(unsafe_code)]
 pub fn may_lack_commits() -> bool {
     let Some(position) = UNCONFIRMED.get() else { return false };
     let replace =
@@ -71,8 +70,7 @@ pub fn may_lack_commits() -> bool {
             return false;
         }
         // Any commit from before the start may have been waiting.
-        // SAFETY: recovery has ended, so shared memory has the flush position.
-        let flushed = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
+        let flushed = wal::flush_position();
         let first = if are_named_by_supervisor() { flushed } else { CONFIRMED };
         wanted = replace(NOT_CHECKED, first).err().unwrap_or(first);
     }

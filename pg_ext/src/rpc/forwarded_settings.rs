@@ -9,9 +9,8 @@ use std::cell::RefCell;
 use std::ffi::{CStr, CString};
 
 use fdw::session::{OWN_STYLES, UNCHECKED_SETTINGS, Variable, all_variables};
-use pg::Report;
 use pg::guc::set_setting;
-use pg::strings::text_of;
+use pg::{Report, guc};
 use pgrx::prelude::*;
 
 use crate::node::session_settings::set;
@@ -132,8 +131,7 @@ fn set_without_rights(name: &CStr, value: &CStr) {
 /// Has values printed as in the client's session, within a statement whose results are printed in their exact form.
 /// Returns the nest level of settings to end afterwards, if the two differ.
 pub fn use_clients_styles() -> Result<Option<i32>, Report> {
-    // SAFETY: the name is a C string; the result is one, too, or null for an unknown setting.
-    let styles = unsafe { text_of(pg_sys::GetConfigOption(OWN_STYLES.as_ptr(), true, false)) };
+    let styles = guc::value_of(OWN_STYLES);
     if styles.is_empty() {
         return Ok(None);
     }

@@ -12,7 +12,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char};
 
-use pg::{Report, compat, transaction};
+use pg::{Report, compat, session, transaction};
 use pgrx::prelude::*;
 
 use super::effective_user;
@@ -64,10 +64,9 @@ pub fn is_called_by_node(function: &str) -> bool {
 /// PostgreSQL goes on to that wait when nothing has come for a while; a signal ends a wait
 /// in recv(), but for one that comes just before it, which is heeded so much later. For
 /// node sessions, and for those that use sharded tables.
-#[allow(unsafe_code)]
 pub fn wait_in_recv() {
-    // SAFETY: only this backend's main thread writes the variable. Others send while they receive.
-    let is_plain = unsafe { pg_sys::MyBackendType } == pg_sys::BackendType::B_BACKEND;
+    // Other kinds of processes send while they receive.
+    let is_plain = session::backend_type() == pg_sys::BackendType::B_BACKEND;
     if let Some(socket) = compat::client_socket()
         && is_plain
         && !WAITS_IN_RECV.replace(true)

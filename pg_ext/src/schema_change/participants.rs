@@ -4,10 +4,9 @@ use cluster::NodeId;
 use cluster::ddl::NodeCommand;
 use cluster::ddl_log::DdlStep;
 use fdw::session;
-use pg::Report;
 use pg::json::to_json;
 use pg::session::{current_user, is_background_worker, transaction_start};
-use pg::strings::text_of;
+use pg::{Report, guc, syscache};
 use pgrx::prelude::*;
 
 use super::unreachable::wait_until_down_or_back;
@@ -61,11 +60,9 @@ pub fn send_to_all_while(
 }
 
 /// Has every other participant carry out a command that is no change itself, so missing nodes do not run it later.
-#[allow(unsafe_code)]
 pub fn send_to_present(command: &NodeCommand) -> Result<(), Report> {
     let present = present(&missing_members()?)?;
-    // SAFETY: PostgreSQL takes a new catalogue snapshot when it needs one.
-    unsafe { pg_sys::InvalidateCatalogSnapshot() };
+    syscache::invalidate_catalog_snapshot();
     peers::send_command(&present, command)
 }
 
@@ -150,8 +147,6 @@ fn node_missing(member: Option<&Member>, node: NodeId) -> Report {
     .hint("Retry when the node is back; shardman.nodes shows the state of all nodes.")
 }
 
-#[allow(unsafe_code)]
 fn search_path() -> String {
-    // SAFETY: a setting that exists; the string is copied at once.
-    unsafe { text_of(pg_sys::GetConfigOption(c"search_path".as_ptr(), true, false)) }
+    guc::value_of(c"search_path")
 }

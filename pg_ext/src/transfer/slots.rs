@@ -1,10 +1,8 @@
 //! Replication slots, which retain the changes of partitions that are being copied.
 
-use std::ptr::null_mut;
-
 use cluster::rebalance::Lsn;
 use pg::wait::WaitEvent;
-use pg::{Report, compat, query, wait};
+use pg::{Report, compat, locks, query, wait};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
@@ -58,9 +56,7 @@ pub fn wait_for_running_transactions() -> Result<(), Report> {
         &[(next - 1).into()],
     )?;
     for xid in running.into_iter().flatten() {
-        let (xid, none) = (pg_sys::TransactionId::from(xid as u32), pg_sys::XLTW_Oper::XLTW_None);
-        // SAFETY: `XLTW_None` allows null pointers, and any assigned id can be waited for.
-        unsafe { pg_sys::XactLockTableWait(xid, null_mut(), null_mut(), none) };
+        locks::wait_for_transaction(pg_sys::TransactionId::from(xid as u32));
     }
     Ok(())
 }

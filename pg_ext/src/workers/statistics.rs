@@ -7,8 +7,7 @@ use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
 use pg::relation::qualified_name;
-use pg::strings::text_of;
-use pg::{Report, transaction};
+use pg::{Report, guc, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::own_work::OwnWork;
@@ -45,10 +44,8 @@ impl Refresher {
 }
 
 /// The value of one of PostgreSQL's settings.
-#[allow(unsafe_code)]
 fn setting(name: &CStr) -> String {
-    // SAFETY: `name` is a C string, and the result is copied at once.
-    unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) }
+    guc::value_of(name)
 }
 
 pg::worker_main!(shardman_statistics_main, worker::run_dynamic(analyze_outdated));

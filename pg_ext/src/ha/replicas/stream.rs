@@ -6,9 +6,8 @@ use std::time::Duration;
 use cluster::environment;
 use cluster::rebalance::Lsn;
 use pg::compat::walreceiver::{self, Receiving};
-use pg::strings::text_of;
 use pg::wait::WaitEvent;
-use pg::{Report, clock, compat};
+use pg::{Report, clock, compat, guc};
 use pgrx::prelude::*;
 
 use super::output;
@@ -85,8 +84,7 @@ impl Stream {
         let major = unsafe { walreceiver::major_version(self.connection) };
         let mut sql = environment::set_statements(major);
         for name in [c"TimeZone", c"lc_monetary"] {
-            // SAFETY: both settings exist, and the value is copied at once.
-            let value = unsafe { text_of(pg_sys::GetConfigOption(name.as_ptr(), false, false)) };
+            let value = guc::value_of(name);
             sql += &environment::set_statement((&name.to_string_lossy(), &value));
             sql += ";";
         }

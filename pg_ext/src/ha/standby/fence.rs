@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
-use pg::{Report, transaction};
+use pg::{Report, session, transaction};
 use pgrx::prelude::*;
 
 use crate::node::serving::{is_fenced, wait_for_return};
@@ -60,9 +60,8 @@ pub fn is_watched() -> bool {
 /// Refuses a client's statement while this server is fenced. Other nodes are served, because they decide the failover,
 /// and so are superusers, who may want to investigate.
 pub fn refuse_clients() -> Result<(), Report> {
-    // SAFETY: only this process's main thread writes the variable, and a transaction is open for the lookup.
     let is_client =
-        unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND && !pg_sys::superuser() };
+        session::backend_type() == pg_sys::BackendType::B_BACKEND && !session::is_superuser();
     // A transaction-wide snapshot would be older than the node's return.
     let takes_new_snapshot = transaction::isolation() < pg_sys::XACT_REPEATABLE_READ;
     if is_client && takes_new_snapshot && !is_node_session() {

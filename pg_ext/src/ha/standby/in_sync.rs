@@ -12,7 +12,7 @@ use cluster::metadata::{
 use cluster::standby_sync::{Follower, Seen, Step, may_be_leased, next_step};
 use pg::strings::text_of;
 use pg::transaction::in_transaction;
-use pg::{Report, compat, query};
+use pg::{Report, compat, query, wal};
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
 
@@ -141,8 +141,8 @@ impl FollowerMonitor {
         }
         // SAFETY: the setting's value is a C string, which is copied at once.
         let names = unsafe { text_of(pg_sys::SyncRepStandbyNames) };
-        // SAFETY: the function accepts null for the timeline. Only flushed WAL is sent.
-        let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
+        // Only flushed WAL is sent.
+        let written = wal::flush_position();
         let mut seen = Vec::with_capacity(followers.len());
         self.seen.retain(|name, _| followers.iter().any(|(it, ..)| it == name));
         for follower in &followers {

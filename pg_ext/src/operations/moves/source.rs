@@ -8,7 +8,7 @@ use cluster::rebalance::{
 use cluster::sharding::LEAF_SCHEMA;
 use pg::guc::with_settings;
 use pg::rows::Required;
-use pg::{OrRaise, Report, compat, query, rows};
+use pg::{OrRaise, Report, compat, query, rows, wal};
 use pgrx::prelude::*;
 
 use super::leftovers::Place;
@@ -161,8 +161,7 @@ fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
         "SELECT pg_catalog.pg_logical_emit_message(false, 'shardman', '')::pg_catalog.text",
     )?;
     let end: Lsn = end.and_then(|it| it.parse().ok()).required("the current WAL position")?;
-    // SAFETY: `end` is the end of a record that was just inserted.
-    unsafe { pg_sys::XLogFlush(end.0) };
+    wal::flush(end.0);
     Ok(end)
 }
 

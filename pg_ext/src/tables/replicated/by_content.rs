@@ -8,11 +8,12 @@ use std::collections::{HashMap, HashSet};
 use cluster::replication::Change;
 use fdw::{ImageReader, ImageWriter, RowDigest};
 use pg::Report;
+use pg::locks::wait_for_transaction;
 use pg::transition::Rows;
 use pgrx::prelude::*;
 
 use super::compare::BATCH_BYTES;
-use super::initial_copy::{wait_for_prepared, wait_for_transaction};
+use super::initial_copy::wait_for_prepared;
 
 /// The rows that changes are about, and where they are.
 pub struct Found {

@@ -10,6 +10,7 @@ use std::time::Instant;
 use cluster::rebalance::{CatchUpGoal, CaughtUp};
 use cluster::replication::Change;
 use pg::Report;
+use pg::locks::wait_for_transaction;
 use pgrx::prelude::*;
 
 use super::compare::{copy_rows, hexadecimal};
@@ -244,12 +245,4 @@ pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
         wait_for_transaction(pg_sys::TransactionId::from(xid as u32));
     }
     Ok(())
-}
-
-/// Waits until a transaction of this server has ended. The wait can be interrupted.
-#[allow(unsafe_code)]
-pub fn wait_for_transaction(xid: pg_sys::TransactionId) {
-    let (no_relation, no_row) = (std::ptr::null_mut(), std::ptr::null_mut());
-    // SAFETY: with `XLTW_None` the function reads neither pointer.
-    unsafe { pg_sys::XactLockTableWait(xid, no_relation, no_row, pg_sys::XLTW_Oper::XLTW_None) }
 }

@@ -38,7 +38,7 @@ pub use catch_up::{OwnedCopy, bring_up_to_date, catch_up, copies_and_sources};
 pub use compare::{hexadecimal, send_again};
 pub use epoch::{check_before_decision, check_before_prepare, end_writing};
 pub use for_update::{lock_in_all_copies, locks_for_update};
-pub use initial_copy::{InitialCopy, act_as, block_writers, wait_for_transaction};
+pub use initial_copy::{InitialCopy, act_as, block_writers};
 pub use key::{Key, each_unique_index};
 pub use lock::{at_subtransaction, before_change, lock_at_once, lock_table};
 pub use missed::{check_copy, renew_snapshot_after_catch_up};

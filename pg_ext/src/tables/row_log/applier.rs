@@ -7,9 +7,10 @@ use cluster::NodeId;
 use cluster::metadata::MetadataCommand;
 use cluster::row_log::{Accepted, RowLogCommand, RowLogId, RowLogPosition, Settled, batches};
 use cluster::txn::TransactionName;
+use pg::locks::wait_for_transaction;
 use pg::relation::owner_of;
 use pg::transaction::{catching_errors, check_deferred, defer_constraints, in_transaction};
-use pg::{Report, clock, session, transaction};
+use pg::{Report, clock, session, transaction, wal};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -20,7 +21,7 @@ use crate::catalog::{ActingAs, Member, forget_registry, is_installed, last_table
 use crate::node::identity::my_identity_if_any;
 use crate::node::incarnation::current_incarnation;
 use crate::node::{log_client, worker};
-use crate::tables::replicated::{apply_own, wait_for_transaction};
+use crate::tables::replicated::apply_own;
 use crate::timeouts::{
     ROW_LOG_APPLY_RETRY_INTERVAL, ROW_LOG_LOCAL_COMMIT_TIMEOUT, ROW_LOG_REPORT_INTERVAL,
 };
@@ -287,8 +288,7 @@ fn flush_wal() {
         false => size_of::<pg_sys::XLogPageHeaderData>() as u64,
     };
     let is_page_empty = next % u64::from(pg_sys::XLOG_BLCKSZ) == header;
-    // SAFETY: the position is the end of the last record.
-    unsafe { pg_sys::XLogFlush(if is_page_empty { next - header } else { next }) };
+    wal::flush(if is_page_empty { next - header } else { next });
 }
 
 /// Why an entry has to wait for a change of the schema, if it has to.

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use pg::wait::WaitEvent;
-use pg::{Report, clock};
+use pg::{Report, clock, session};
 use pgrx::prelude::*;
 
 use super::close;
@@ -96,10 +96,8 @@ fn leave() {
 }
 
 /// Whether this process is a backend or a background worker in the cluster's database.
-#[allow(unsafe_code)]
 fn is_subject_to_gate() -> bool {
-    // SAFETY: only this process's main thread writes the state that is read.
-    let kind = unsafe { pg_sys::MyBackendType };
+    let kind = session::backend_type();
     let writes = matches!(kind, pg_sys::BackendType::B_BACKEND | pg_sys::BackendType::B_BG_WORKER);
     writes && database::in_cluster_database()
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::txn::IN_DOUBT_WAIT;
 use pg::lists::cells;
-use pg::{Report, plans, syscache, transaction};
+use pg::{Report, locks, plans, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::participants::{
@@ -118,7 +118,6 @@ fn is_user_table(rel: pg_sys::Oid) -> bool {
 }
 
 /// Waits on the participant's transaction id, so that the deadlock detector sees the wait.
-#[allow(unsafe_code)]
 fn wait_for(participant: &InDoubt, deadline: Instant) -> Result<(), Report> {
     if !serving::is_serving() {
         // A server that has been replaced or removed would wait in vain.
@@ -128,15 +127,7 @@ fn wait_for(participant: &InDoubt, deadline: Instant) -> Result<(), Report> {
     let waited = {
         let _timeout = LockTimeout::at_most(left);
         PgTryBuilder::new(|| {
-            // SAFETY: the id is of this node, and `XLTW_None` needs no relation or tuple.
-            unsafe {
-                pg_sys::XactLockTableWait(
-                    participant.xid,
-                    std::ptr::null_mut(),
-                    std::ptr::null_mut(),
-                    pg_sys::XLTW_Oper::XLTW_None,
-                )
-            };
+            locks::wait_for_transaction(participant.xid);
             true
         })
         .catch_when(PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE, |_| false)

@@ -7,7 +7,7 @@ use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::{Gid, Incarnation, TransactionName};
 use pg::json::read_answer;
 use pg::rows::parse_all;
-use pg::{Report, query};
+use pg::{Report, query, syscache, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, catalog, queries};
@@ -105,13 +105,10 @@ pub fn decision_of(transaction: TransactionName) -> Result<Option<Decision>, Rep
 
 /// The commit decisions of another node that have come with the changes of its partitions, including
 /// those that the current transaction has applied.
-#[allow(unsafe_code)]
 pub fn replicated_decisions(coordinator: NodeId) -> Result<Vec<Decision>, Report> {
-    // SAFETY: the calls take no pointers. After them the next snapshot sees what the applier has written.
-    unsafe {
-        pg_sys::CommandCounterIncrement();
-        pg_sys::InvalidateCatalogSnapshot();
-    }
+    // The next snapshot must see what the applier has written.
+    transaction::next_command();
+    syscache::invalidate_catalog_snapshot();
     let condition = format!("WHERE coordinator OPERATOR(pg_catalog.=) {coordinator}");
     read_decisions(REPLICA_SCHEMA, &condition)
 }

@@ -11,7 +11,7 @@ use cluster::txn::{Attempt, Closing, GateRequest, SnapshotAttempts, is_still_clo
 use fdw::session::Everywhere;
 use pg::transaction::isolation;
 use pg::wait::WaitEvent;
-use pg::{Report, wait};
+use pg::{Report, session, wait};
 use pgrx::prelude::*;
 
 use super::current::{Current, current, remember};
@@ -24,10 +24,8 @@ use crate::settings;
 use crate::txn::gate;
 
 /// Whether BEGIN or SET TRANSACTION may have to take a snapshot of the cluster.
-#[allow(unsafe_code)]
 pub fn is_wanted() -> bool {
-    // SAFETY: only this process's main thread writes the state that is read.
-    let is_backend = unsafe { pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND };
+    let is_backend = session::backend_type() == pg_sys::BackendType::B_BACKEND;
     is_backend && settings::global_snapshot() && !is_node_session()
 }
 

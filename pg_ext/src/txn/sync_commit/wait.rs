@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::standby_sync::is_ours;
 use pg::wait::{WaitEvent, wait_until};
-use pg::{Report, compat};
+use pg::{Report, compat, wal};
 use pgrx::prelude::*;
 
 use super::{catalog_locks, interrupts};
@@ -164,8 +164,7 @@ fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
     const PAUSE_MICROS: i64 = 1000;
     // PostgreSQL leaves the commit of a transaction that has logged nothing to the WAL writer's next
     // round, and followers are sent only what is flushed.
-    // SAFETY: `written` is the end of a record that has been inserted.
-    unsafe { pg_sys::XLogFlush(written) };
+    wal::flush(written);
     while !is_safe(written) {
         // SAFETY: a flag that a signal handler sets; interrupts are held, as the wait asks for,
         // and the setting is still in force. The pause is for a wait that ends at once.
@@ -181,10 +180,8 @@ fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
 }
 
 /// Waits at most `within` for the followers to have all WAL that is flushed now. Returns whether they do.
-#[allow(unsafe_code)]
 pub fn wait_for_followers(within: Duration) -> Result<bool, Report> {
-    // SAFETY: reads shared memory.
-    let written = unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) };
+    let written = wal::flush_position();
     // Poll: a standby's acknowledgement wakes only backends that wait in COMMIT.
     wait_until(WaitEvent::FollowerFlush, within, FOLLOWER_FLUSH_POLL_INTERVAL, || {
         Ok(is_safe(written))
