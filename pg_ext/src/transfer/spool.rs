@@ -80,6 +80,18 @@ impl<T: FromDatum + IntoDatum> Spool<T> {
             pg_sys::tuplestore_end(self.store);
         }
     }
+
+    /// Reads all values, and then ends the spool.
+    pub fn into_values(self) -> impl Iterator<Item = T> {
+        let mut spool = Some(self);
+        std::iter::from_fn(move || {
+            let value = spool.as_mut()?.read();
+            if value.is_none() {
+                spool.take()?.end();
+            }
+            value
+        })
+    }
 }
 
 impl Spool<Vec<u8>> {

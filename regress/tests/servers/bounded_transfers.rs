@@ -73,3 +73,22 @@ fn rows_for_a_returning_node_are_not_held_in_memory() -> anyhow::Result<()> {
     ensure!(growth < KILOBYTES * 2 / 3, "the sending process has grown by {growth} kB");
     Ok(())
 }
+
+#[test]
+fn rows_without_a_key_are_compared_without_being_held_in_memory() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let writer = cluster.superuser(1)?;
+    writer.run("CREATE TABLE t (k int, v text) WITH (replicated)")?;
+    writer.run(&format!("{INSERT}; INSERT INTO t SELECT * FROM t WHERE k <= 5"))?;
+    let session = cluster.superuser(1)?;
+    let id = session.integer("SELECT table_id FROM shardman.replicated_table")?;
+    let pid = session.integer("SELECT pg_backend_pid()")?;
+    session.run("SET work_mem = '1MB'; SELECT count(*) FROM t")?;
+    let before = peak_memory(pid)?;
+    let rows =
+        format!("SELECT (count(*), sum(hash), min(length(key))) FROM shardman.row_hashes({id})");
+    assert_eq!(session.value(&rows)?, "(6000,6005,4099)");
+    let growth = peak_memory(pid)? - before;
+    ensure!(growth < KILOBYTES * 2 / 3, "the comparing process has grown by {growth} kB");
+    Ok(())
+}

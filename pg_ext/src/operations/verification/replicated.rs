@@ -39,7 +39,7 @@ fn with_latest_copies<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, 
 fn check(rel: pg_sys::Oid) -> Result<Vec<(NodeId, String, String)>, Report> {
     let table = replicated(rel)?;
     hold(table)?;
-    let here = local_rows(table)?;
+    let here = local_rows(table, |_, text| Ok(text))?;
     let has_key = Key::of_table(rel).index.is_some();
     let mut found = Vec::new();
     for node in others()? {
@@ -78,7 +78,7 @@ fn repair(rel: pg_sys::Oid) -> Result<i64, Report> {
     let table = replicated(rel)?;
     hold(table)?;
     schema_change::note_other_work();
-    let here = local_rows(table)?;
+    let here = local_rows(table, |_, text| Ok(text))?;
     let mut changed = 0;
     for node in others()? {
         let there = remote_rows(node, table)?;

@@ -11,7 +11,7 @@ use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 
 use super::apply::apply_own;
-use super::compare::{ROW_HASHES, Rows, bytes_of, local_rows, read_rows};
+use super::compare::{Rows, bytes_of, local_rows, read_rows};
 use super::initial_copy::act_as;
 use super::referrers;
 use crate::catalog::{ActingAs, Member, ReplicatedTable, registry};
@@ -75,8 +75,9 @@ pub fn bring_up_to_date(
     // Checks and index expressions are the owner's code, and this worker may do anything.
     let _acting = ActingAs::user(owner_of(table.rel));
     let id = table.table_id;
-    let there = read_rows(session.ask(RemoteQuery::new(ROW_HASHES, &[&id.0]))?)?;
-    let here = local_rows(table)?;
+    let query = "SELECT image, '', hash FROM shardman.row_hashes($1)";
+    let there = read_rows(session.ask(RemoteQuery::new(query, &[&id.0]))?)?;
+    let here = local_rows(table, |_, _| Ok(String::new()))?;
     let hash = |rows: &Rows, image: &str| rows.get(image).map(|(_, hash)| *hash);
     let is_other = |image: &str| hash(&there, image) != hash(&here, image);
     // Changed rows are deleted first, too: unique values may have passed from one row to another.

@@ -10,6 +10,7 @@ use pg::functions::elements;
 use pg::relation::{check_owner, printed_name};
 use pg::transaction::isolation;
 use pg::{OrRaise, Report, compat, locks};
+use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::initial_copy::wait_for_prepared;
@@ -29,8 +30,6 @@ pub type Row = (String, i64);
 /// Rows by the image of their key, or their digest, in hexadecimal digits.
 pub type Rows = BTreeMap<String, Row>;
 
-/// The query for the [`Rows`] of the table with id `$1`.
-pub const ROW_HASHES: &str = "SELECT image, key, hash FROM shardman.row_hashes($1)";
 /// The size at which a batch of changes is sent.
 pub const BATCH_BYTES: usize = 256 * 1024;
 
@@ -40,21 +39,23 @@ fn row_hashes(
 ) -> TableIterator<'static, (name!(image, String), name!(key, String), name!(hash, i64))> {
     let id = TableId(table_id as u64);
     let table = registry().and_then(|it| it.replicated(id).ok_or_else(|| no_such_table(id)));
-    let rows = table.and_then(local_rows).or_raise();
-    TableIterator::new(rows.into_iter().map(|(image, (key, hash))| (image, key, hash)))
+    // The texts of a table without a primary key are as large as the table.
+    let mut texts = Spool::begin();
+    let spool = |image: &str, text| {
+        texts.push(format!("{image} {text}").as_bytes()).map(|()| String::new())
+    };
+    let rows = local_rows(table.or_raise(), spool).or_raise();
+    TableIterator::new(texts.into_values().map(move |line| {
+        let line = String::from_utf8_lossy(&line);
+        let (image, text) = line.split_once(' ').expect("a space follows the image");
+        (image.to_owned(), text.to_owned(), rows[image].1)
+    }))
 }
 
 #[pg_extern(sql = false)]
 fn row_images(table_id: i64, images: Vec<Option<String>>) -> SetOfIterator<'static, Vec<u8>> {
     let wanted: HashSet<String> = elements(images).or_raise().into_iter().collect();
-    let mut batches = Some(images_here(TableId(table_id as u64), &wanted).or_raise());
-    SetOfIterator::new(std::iter::from_fn(move || {
-        let batch = batches.as_mut()?.read();
-        if batch.is_none() {
-            batches.take()?.end();
-        }
-        batch
-    }))
+    SetOfIterator::new(images_here(TableId(table_id as u64), &wanted).or_raise().into_values())
 }
 
 /// The rows with the wanted keys, as changes in batches.
@@ -146,7 +147,8 @@ pub fn replicated(rel: pg_sys::Oid) -> Result<ReplicatedTable, Report> {
 
 /// Fetches the keys and hashes of the rows in another node's copy.
 pub fn remote_rows(node: NodeId, table: ReplicatedTable) -> Result<Rows, Report> {
-    read_rows(RemoteQuery::new(ROW_HASHES, &[&table.table_id.0]).ask(node)?)
+    let query = "SELECT image, key, hash FROM shardman.row_hashes($1)";
+    read_rows(RemoteQuery::new(query, &[&table.table_id.0]).ask(node)?)
 }
 
 /// Parses the result of `shardman.row_hashes()`.
@@ -154,14 +156,18 @@ pub fn read_rows(reply: Reply) -> Result<Rows, Report> {
     reply.into_rows().map(|row| row.map(|(image, key, hash)| (image, (key, hash)))).collect()
 }
 
-/// The keys and hashes of the rows in this node's copy.
+/// The keys and hashes of the rows in this node's copy. `keep` gets each image and its text, and returns what to keep
+/// of the text.
 #[allow(unsafe_code)]
-pub fn local_rows(table: ReplicatedTable) -> Result<Rows, Report> {
+pub fn local_rows(
+    table: ReplicatedTable,
+    mut keep: impl FnMut(&str, String) -> Result<String, Report>,
+) -> Result<Rows, Report> {
     check_owner(table.rel)?;
     wait_for_prepared(table.rel)?;
     let key = Key::of_table(table.rel);
-    let mut rows = Rows::new();
-    // SAFETY: the slot holds a row of the table, whose key columns exist.
+    let (mut rows, mut per_row) = (Rows::new(), PgMemoryContexts::new("shardman row text"));
+    // SAFETY: the slot holds a row of the table, whose key columns exist. Texts are copied out of `per_row`.
     unsafe {
         each_row(table.rel, None, &mut |writer, slot| {
             writer.key(slot)?;
@@ -171,11 +177,18 @@ pub fn local_rows(table: ReplicatedTable) -> Result<Rows, Report> {
             let mut hasher = DefaultHasher::new();
             hasher.write(&writer.bytes);
             writer.bytes.clear();
-            if key.index.is_none() {
-                rows.entry(image).or_insert_with(|| (print(slot, &all_columns(slot)), 0)).1 += 1;
-            } else {
-                rows.insert(image, (print(slot, &key.columns), hasher.finish() as i64));
-            }
+            let (columns, hash) = match (key.index, rows.get_mut(&image)) {
+                (Some(_), _) => (&key.columns, hasher.finish() as i64),
+                (None, None) => (&all_columns(slot), 1),
+                (None, Some((_, count))) => {
+                    *count += 1;
+                    return Ok(());
+                }
+            };
+            let text = per_row.switch_to(|_| print(slot, columns));
+            per_row.reset();
+            let text = keep(&image, text)?;
+            rows.insert(image, (text, hash));
             Ok(())
         })?;
     }
