@@ -90,6 +90,9 @@ fn a_row_type_keeps_its_fields_while_a_table_is_distributed_by_it() -> anyhow::R
 
 #[test]
 fn a_key_that_would_be_hashed_in_two_ways_is_refused() -> anyhow::Result<()> {
+    if !regress::has_icu()? {
+        return Ok(());
+    }
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(

@@ -693,6 +693,9 @@ fn a_name_that_other_nodes_could_not_read_is_refused() -> anyhow::Result<()> {
 
 #[test]
 fn a_log_goes_on_with_the_compression_that_a_key_needs() -> anyhow::Result<()> {
+    if !regress::pg_config("--configure")?.to_string_lossy().contains("--with-lz4") {
+        return Ok(());
+    }
     let cluster = TestCluster::up(2)?;
     let (one, admin) = (cluster.session(1)?, cluster.superuser(2)?);
     admin.run("SELECT shardman.add_log('l')")?;
@@ -705,9 +708,8 @@ fn a_log_goes_on_with_the_compression_that_a_key_needs() -> anyhow::Result<()> {
             .then_some(()))
     })?;
     admin.run("ALTER SYSTEM SET default_toast_compression = lz4")?;
-    cluster.on_node("stop", 2)?;
-    cluster.on_node("start", 2)?;
-    let length = eventually("the node is back", BOUND, || {
+    admin.run("SELECT pg_reload_conf()")?;
+    let length = eventually("the log is applied", BOUND, || {
         cluster.session(2)?.integer("SELECT length(v) FROM t").map(Some)
     })?;
     assert_eq!(length, 400_000);

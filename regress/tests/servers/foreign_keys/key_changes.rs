@@ -225,11 +225,11 @@ fn triggers_see_a_row_that_changes_its_range_deleted_and_inserted() -> anyhow::R
 fn actions_compare_and_assign_as_the_foreign_key_says() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = sessions(&cluster)?;
-    nodes[0].run(
-        "SET shardman.broadcast_ddl = on;
-         CREATE COLLATION nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-         RESET shardman.broadcast_ddl",
-    )?;
+    nodes[0].run(&format!(
+        "SET shardman.broadcast_ddl = on; CREATE COLLATION nocase ({}); RESET shardman.broadcast_ddl",
+        regress::caseless_collation()?
+    ))?;
+    let equal_to_nl = if regress::has_icu()? { "'NL'" } else { "'nl'" };
     for node in &nodes {
         node.run("SET DateStyle = 'SQL, DMY'; SET IntervalStyle = sql_standard; SET extra_float_digits = -3")?;
     }
@@ -247,7 +247,7 @@ fn actions_compare_and_assign_as_the_foreign_key_says() -> anyhow::Result<()> {
         ("timestamp", "date", "'2024-02-01'", "'2024-02-01'", "'2024-04-03'"),
         ("float8", "float4", "0.1::float4", "0.1", "0.7::float4"),
         ("interval", "interval", "'-1 day +2 hours'", "'-1 day +2 hours'", "'-3 days -1 hour'"),
-        ("text COLLATE public.nocase", collated, "'nl'", "'NL'", "'be'"),
+        ("text COLLATE public.nocase", collated, "'nl'", equal_to_nl, "'be'"),
     ];
     for (referenced, referencing, value, reference, new) in pairs {
         let fill = format!(
