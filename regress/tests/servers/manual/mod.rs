@@ -51,7 +51,12 @@ fn with_changes_of_role(examples: &str) -> String {
 
 fn type_in(examples: &str, cluster: &TestCluster) -> anyhow::Result<()> {
     let file = tempfile::NamedTempFile::new()?;
-    std::fs::write(&file, with_changes_of_role(examples))?;
+    let mut script = with_changes_of_role(examples);
+    if !regress::has_icu()? {
+        let of_icu = "provider = icu, locale = 'und-u-ks-level2', deterministic = false";
+        script = script.replace(of_icu, regress::caseless_collation()?);
+    }
+    std::fs::write(&file, script)?;
     let output = Command::new(pg_config("--bindir")?.join("psql"))
         .args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", &cluster.connstr(1), "-f"])
         .arg(file.path())
