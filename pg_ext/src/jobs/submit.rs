@@ -132,7 +132,8 @@ fn wait_or_cancel(id: JobId) -> Result<(), Report> {
             error.rethrow()
         })
         .execute();
-    let job = waited?;
+    let job =
+        waited.map_err(|it| it.hint(format!("Job {id} may go on. Look at shardman.cmd_log.")))?;
     match job.status {
         JobStatus::Success => Ok(()),
         JobStatus::Done => {

@@ -35,3 +35,8 @@ pub use slots::{
 pub use spool::Spool;
 pub use table::make_like_parent;
 pub use throttle::Throttle;
+
+/// A condition on `pg_class AS c`: whether the table may have been truncated since the snapshot of the query. That
+/// snapshot then sees no rows, although the changes that follow it refer to them.
+pub const HAS_NEW_FILE: &str =
+    "c.relfilenode OPERATOR(pg_catalog.<>) pg_catalog.pg_relation_filenode(c.oid)";

@@ -130,6 +130,7 @@ mod transaction_limits;
 mod transaction_views;
 mod transfers;
 mod triggers;
+mod truncated_sources;
 mod twins;
 mod unheard_commit;
 mod unique_columns;

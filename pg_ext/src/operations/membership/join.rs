@@ -310,7 +310,7 @@ fn copy_schema(
     }
     let registry = registry()?;
     // One snapshot: rows that refer to each other come together.
-    let mut copying = InitialCopy::begin();
+    let mut copying = InitialCopy::begin()?;
     let copies: Vec<i64> = session.ask("SELECT table_id FROM shardman.replicated_table")?.all()?;
     for table in replicated::parents_first()? {
         let owner = owner_name(table.rel);

@@ -17,7 +17,7 @@ use super::destination::{key, lock_row, terminate_writers};
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
 use crate::partitions::lookup::{Leaf, leaves, owner_of};
-use crate::transfer::{self, Throttle, with_base_types};
+use crate::transfer::{self, HAS_NEW_FILE, Throttle, with_base_types};
 
 /// What COPY FROM reads.
 struct Input {
@@ -40,7 +40,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     {
         let _acting = ActingAs::owner_of_the_catalogs();
         for leaf in &leaves {
-            let table = find_by_name(MOVING_SCHEMA, &leaf.name).ok_or_else(|| gone(leaf))?;
+            let table = find_by_name(MOVING_SCHEMA, &leaf.name).ok_or_else(|| outdated(leaf))?;
             terminate_writers(table)?;
             let name = leaf.within(MOVING_SCHEMA);
             Spi::run(&format!("LOCK TABLE {name} IN SHARE ROW EXCLUSIVE MODE"))?;
@@ -48,6 +48,7 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         }
     }
     let source = session::for_node(relocation.source)?;
+    leaves.iter().try_for_each(|leaf| lock_against_truncate(leaf, &source))?;
     let snapshot = source.query("SELECT pg_catalog.pg_current_snapshot()::pg_catalog.text", &[])?;
     let snapshot: String = rows::parse_first(&snapshot)?;
     CopiedSnapshot::parse(&snapshot).map_err(|error| {
@@ -75,6 +76,19 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         "UPDATE shardman.move SET snapshot = $3, rows_copied = $4 WHERE group_id = $1 AND pnum = $2",
         &[group, partition, snapshot.into(), (rows as i64).into()],
     )
+}
+
+/// Locks a leaf on the source. Fails with a transient error if it may have been truncated since the snapshot.
+fn lock_against_truncate(leaf: &Leaf, source: &Remote) -> Result<(), Report> {
+    let (_acting, name) = (ActingAs::owner_of_the_catalogs(), leaf.within(LEAF_SCHEMA));
+    let new_files = format!(
+        "SELECT (SELECT 1 FROM {name} LIMIT 0) FROM pg_catalog.pg_partition_tree($1) AS t, pg_catalog.pg_class AS c
+         WHERE c.oid OPERATOR(pg_catalog.=) t.relid AND {HAS_NEW_FILE}"
+    );
+    match source.query(&new_files, &[Some(&name)])?.is_empty() {
+        true => Ok(()),
+        false => Err(outdated(leaf)),
+    }
 }
 
 /// Copies the rows of one leaf into `table`, and returns their number.
@@ -180,10 +194,10 @@ impl Input {
     }
 }
 
-fn gone(leaf: &Leaf) -> Report {
+fn outdated(leaf: &Leaf) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        format!("the copy of partition {} is gone", leaf.name),
+        format!("the copy of partition {} must begin again", leaf.name),
     )
     .hint("The job tries again by itself. Its state is in shardman.cmd_log.")
 }

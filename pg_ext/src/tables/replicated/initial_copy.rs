@@ -10,7 +10,7 @@ use std::time::Instant;
 use cluster::rebalance::{CatchUpGoal, CaughtUp};
 use cluster::replication::Change;
 use pg::Report;
-use pg::locks::wait_for_transaction;
+use pg::locks::{lock_relation, wait_for_transaction};
 use pgrx::prelude::*;
 
 use super::compare::{copy_rows, hexadecimal};
@@ -50,8 +50,12 @@ struct Copy {
 
 impl InitialCopy {
     /// Takes the snapshot from which tables will be copied.
-    pub fn begin() -> Self {
-        InitialCopy { copies: Vec::new(), snapshot: latest_snapshot() }
+    pub fn begin() -> Result<Self, Report> {
+        // TRUNCATE would hide rows from the snapshot that later entries of a log refer to.
+        for table in registry()?.replicated_tables().iter().filter(|table| table.log.is_some()) {
+            lock_relation(table.rel, pg_sys::AccessShareLock);
+        }
+        Ok(InitialCopy { copies: Vec::new(), snapshot: latest_snapshot() })
     }
 
     /// Replaces the rows of the copy at the other end by those that are here, in a

@@ -14,6 +14,7 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::tables::replicated::{OwnedCopy, act_as, bring_up_to_date, copies_and_sources};
 use crate::timeouts::ROW_LOG_COPY_TIMEOUT;
+use crate::transfer::HAS_NEW_FILE;
 
 /// Whether this node has missed entries that are gone.
 pub fn is_due(log: RowLogId) -> Result<bool, Report> {
@@ -60,6 +61,8 @@ fn fetch_from(
             act_as(&mut session, owner)?;
             bring_up_to_date(&mut session, *table)?;
         }
+        // Only now are all tables locked there against TRUNCATE.
+        check_tables(&mut session, log, tables)?;
         position::record(log, there)
     })?;
     progress::advance(log, there);
@@ -73,8 +76,10 @@ fn check_tables(
     log: RowLogId,
     tables: &[OwnedCopy],
 ) -> Result<(), Report> {
-    let sql = "SELECT pg_catalog.concat(table_id, ' ', shape) FROM shardman.replicated_table
-         WHERE log_id OPERATOR(pg_catalog.=) $1";
+    let sql = &format!(
+        "SELECT pg_catalog.concat(table_id, ' ', shape) FROM shardman.replicated_table, pg_catalog.pg_class AS c
+         WHERE log_id OPERATOR(pg_catalog.=) $1 AND c.oid OPERATOR(pg_catalog.=) rel AND ({HAS_NEW_FILE}) IS NOT TRUE"
+    );
     let there: Vec<String> = session.ask(RemoteQuery::new(sql, &[&i64::from(log.0)]))?.all()?;
     let here = tables.iter().map(|(table, _)| format!("{} {}", table.table_id, table.shape));
     if BTreeSet::from_iter(there) == here.collect() {
