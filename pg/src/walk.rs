@@ -4,7 +4,7 @@ use std::ffi::c_void;
 
 use pgrx::pg_sys::{self, Node, NodeTag};
 
-use crate::compat::mutate_expression;
+use crate::compat::{mutate_expression, mutate_query};
 
 /// How a walk goes on after a node.
 #[derive(Clone, Copy)]
@@ -118,10 +118,42 @@ pub unsafe fn replace_nodes(
     unsafe { mutator(node, (&raw mut replace).cast()) }
 }
 
+/// Like [`replace_nodes`] for the parts of a query that the `QTW_` flags leave. `replace` gets subqueries, too.
+///
+/// # Safety
+/// `query` is valid, and so is what `replace` returns.
+#[allow(unsafe_code)]
+pub unsafe fn replace_in_query(
+    query: *mut pg_sys::Query,
+    flags: u32,
+    mut replace: Replace<'_>,
+) -> *mut pg_sys::Query {
+    // SAFETY: `query` is valid, and `replace` outlives the call.
+    unsafe { mutate_query(query, mutator, (&raw mut replace).cast(), flags as i32) }
+}
+
+/// Like [`replace_nodes`] for a query and all queries in it.
+///
+/// # Safety
+/// `query` is valid, and so is what `replace` returns.
+#[allow(unsafe_code)]
+pub unsafe fn replace_in_tree(
+    query: *mut pg_sys::Query,
+    replace: Replace<'_>,
+) -> *mut pg_sys::Query {
+    // SAFETY: `query` is valid, and the cast follows the tag.
+    unsafe {
+        replace_in_query(query, 0, &mut |node, tag| match tag {
+            NodeTag::T_Query => Some(replace_in_tree(node.cast(), replace).cast()),
+            _ => replace(node, tag),
+        })
+    }
+}
+
 #[allow(unsafe_code)]
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn mutator(node: *mut Node, replace: *mut c_void) -> *mut Node {
-    // SAFETY: PostgreSQL passes null or a valid node, and the context that `replace_nodes` has given it.
+    // SAFETY: PostgreSQL passes null or a valid node, and the closure that it was given as the context.
     unsafe {
         let Some(tag) = node.as_ref().map(|node| node.type_) else { return node };
         let replaced = (*replace.cast::<Replace<'_>>())(node, tag);

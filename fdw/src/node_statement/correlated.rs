@@ -4,13 +4,13 @@
 //! are grouped by what they are compared with, once, and joined.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, c_void};
+use std::ffi::CStr;
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
 use pg::nodes::make_node;
 use pg::strings::string_node;
-use pg::walk::{Step, any, walk_expression};
+use pg::walk::{Step, any, replace_nodes, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
 
 use super::grouping::{clause_for, has_equality};
@@ -215,8 +215,23 @@ impl Groups {
     /// # Safety
     /// `expression` is a valid expression or list.
     pub unsafe fn put_into<T>(&mut self, expression: *mut T) -> *mut T {
-        // SAFETY: `expression` is a valid expression or list; `self` comes back as the context.
-        unsafe { replace(expression.cast(), (self as *mut Groups).cast()).cast() }
+        // SAFETY: `expression` is a valid expression or list; casts follow the tags.
+        unsafe {
+            replace_nodes(expression.cast(), |node, tag| match tag {
+                NodeTag::T_SubLink if node == self.link.cast() => {
+                    let inner: *mut Query = (*self.link).subselect.cast();
+                    let output = cells::<pg_sys::TargetEntry>((*inner).targetList).next()?;
+                    // The value moves into the query around, whose columns it may use beside its aggregates.
+                    let value = self.put_into((*output).expr.cast());
+                    pg_sys::IncrementVarSublevelsUp(value, -1, 1);
+                    Some(value)
+                }
+                NodeTag::T_SubLink => Some(node),
+                NodeTag::T_Aggref => Some(self.aggregate(node.cast())),
+                _ => None,
+            })
+            .cast()
+        }
     }
 
     /// The expression that replaces an aggregate of the sub-select. The count of a missing group is 0.
@@ -259,34 +274,6 @@ impl Groups {
             let (kind, modifier) = (pg_sys::exprType(value), pg_sys::exprTypmod(value));
             let collation = pg_sys::exprCollation(value);
             pg_sys::makeVar(self.index, at as i16 + 1, kind, modifier, collation, 0).cast()
-        }
-    }
-}
-
-/// Puts what the sub-select returns in its place, with columns for its aggregates.
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn replace(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tags; `context` is the Groups of `joined`, of which no reference lives
-    // across the calls that lead back here.
-    unsafe {
-        let groups: *mut Groups = context.cast();
-        if node == (*groups).link.cast() {
-            let inner: *mut Query = (*(*groups).link).subselect.cast();
-            let output = cells::<pg_sys::TargetEntry>((*inner).targetList).next();
-            let Some(output) = output else { return node };
-            // The value moves into the query around, whose columns it may use beside its aggregates.
-            let value = replace((*output).expr.cast(), context);
-            pg_sys::IncrementVarSublevelsUp(value, -1, 1);
-            return value;
-        }
-        match (*node).type_ {
-            NodeTag::T_Aggref => (*groups).aggregate(node.cast()),
-            // Other sub-selects stay as they are.
-            NodeTag::T_SubLink => node,
-            _ => compat::mutate_expression(node, replace, context),
         }
     }
 }

@@ -1,13 +1,11 @@
 //! Sub-selects that are read first and stand in the statement as parameters: a value, or a list.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use pg::compat;
 use pg::lists::cells;
-use pg::nodes::{make_node, parameter, type_of};
-use pg::walk::{Step, walk_tree};
+use pg::nodes::{is_parameter, make_node, parameter, type_of};
+use pg::walk::{Step, replace_in_query, walk_tree};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
 use super::gathered::Gathered;
@@ -53,45 +51,27 @@ impl Selects {
     /// # Safety
     /// `query` is the caller's own copy.
     pub unsafe fn replace_in(&mut self, query: *mut Query) -> Option<*mut Query> {
-        // SAFETY: `query` is the caller's own copy; `self` comes back as the context.
+        // SAFETY: `query` is the caller's own copy; the cast follows the tag.
         unsafe {
             let flags = pg_sys::QTW_IGNORE_RT_SUBQUERIES | pg_sys::QTW_IGNORE_CTE_SUBQUERIES;
-            let flags = (flags | pg_sys::QTW_IGNORE_JOINALIASES) as i32;
-            let context: *mut Selects = self;
-            let query = compat::mutate_query(query, replace, context.cast(), flags);
+            let flags = flags | pg_sys::QTW_IGNORE_JOINALIASES;
+            let query = replace_in_query(query, flags, &mut |node, tag| match tag {
+                NodeTag::T_SubLink => {
+                    let link: *mut SubLink = node.cast();
+                    let (_, rows) =
+                        self.wanted.iter().find(|it| it.0.cast() == (*link).subselect)?;
+                    self.value_of(link, *rows)
+                }
+                // A sub-select inside these nodes might never be evaluated.
+                NodeTag::T_Query | NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => {
+                    Some(pg_sys::copyObjectImpl(node.cast()).cast())
+                }
+                _ => None,
+            });
             (self.links.len() == self.wanted.len()).then_some(query)
         }
     }
-}
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn replace(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the Selects of the caller.
-    unsafe {
-        let selects: *mut Selects = context.cast();
-        if (*node).type_ == NodeTag::T_SubLink {
-            let link: *mut SubLink = node.cast();
-            let wanted = (*selects).wanted.iter();
-            let found = wanted.copied().find(|(select, _)| select.cast() == (*link).subselect);
-            if let Some((_, rows)) = found
-                && let Some(value) = (*selects).value_of(link, rows)
-            {
-                return value;
-            }
-        }
-        // A sub-select inside these nodes might never be evaluated.
-        if matches!((*node).type_, NodeTag::T_Query | NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr)
-        {
-            return pg_sys::copyObjectImpl(node.cast()).cast();
-        }
-        compat::mutate_expression(node, replace, context)
-    }
-}
-
-impl Selects {
     /// The parameter in place of a sub-select, or a comparison with the list that it returns.
     unsafe fn value_of(&mut self, link: *mut SubLink, rows: f64) -> Option<*mut Node> {
         // SAFETY: a valid sub-select; new nodes are allocated here.
@@ -165,36 +145,17 @@ impl Gathered {
         if self.selects.is_empty() {
             return query;
         }
-        // SAFETY: `query` is the caller's own; fragments in it are left alone; `self` comes back as the context.
+        // SAFETY: `query` is the caller's own, and the sub-selects are valid.
         unsafe {
             (*query).hasSubLinks = true;
-            let flags = (pg_sys::QTW_IGNORE_RT_SUBQUERIES | pg_sys::QTW_IGNORE_JOINALIASES) as i32;
-            let context = (self as *const Gathered).cast_mut().cast();
-            compat::mutate_query(query, restore, context, flags)
+            let flags = pg_sys::QTW_IGNORE_RT_SUBQUERIES | pg_sys::QTW_IGNORE_JOINALIASES;
+            replace_in_query(query, flags, &mut |node, tag| {
+                let copied = match tag {
+                    NodeTag::T_Query => node,
+                    _ => self.selects.iter().find(|(number, _)| is_parameter(node, *number))?.1,
+                };
+                Some(pg_sys::copyObjectImpl(copied.cast()).cast())
+            })
         }
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn restore(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the Gathered of `put_back`.
-    unsafe {
-        if (*node).type_ == NodeTag::T_Param {
-            let parameter = &*node.cast::<pg_sys::Param>();
-            let gathered = &*context.cast::<Gathered>();
-            let select = gathered.selects.iter().find(|(number, _)| *number == parameter.paramid);
-            if parameter.paramkind == pg_sys::ParamKind::PARAM_EXTERN
-                && let Some((_, select)) = select
-            {
-                return pg_sys::copyObjectImpl((*select).cast()).cast();
-            }
-        }
-        if (*node).type_ == NodeTag::T_Query {
-            return pg_sys::copyObjectImpl(node.cast()).cast();
-        }
-        compat::mutate_expression(node, restore, context)
     }
 }

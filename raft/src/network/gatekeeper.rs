@@ -133,16 +133,7 @@ mod tests {
         assert_eq!(admit(last - WINDOW + 1), None);
     }
 
-    #[test]
-    fn frames_of_an_earlier_life_are_refused() {
-        let (gatekeeper, mut metadata) = (Gatekeeper::default(), Metadata::default());
-        let node = NodeId(1);
-        let earlier = Some(RaftError::EarlierIncarnation { node });
-        assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 10)), None);
-        // A new incarnation counts again.
-        assert_eq!(refusal(&gatekeeper, &metadata, &frame(6, 1)), None);
-        assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 11)), earlier);
-        // What the log knows counts, whether anything came from there or not.
+    fn create_cluster(metadata: &mut Metadata, node: NodeId) {
         let first = NodeRecord {
             id: node,
             name: "one".into(),
@@ -156,6 +147,19 @@ mod tests {
             first,
             limits: LogLimits::default(),
         });
+    }
+
+    #[test]
+    fn frames_of_an_earlier_incarnation_are_refused() {
+        let (gatekeeper, mut metadata) = (Gatekeeper::default(), Metadata::default());
+        let node = NodeId(1);
+        let earlier = Some(RaftError::EarlierIncarnation { node });
+        assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 10)), None);
+        // A new incarnation counts again.
+        assert_eq!(refusal(&gatekeeper, &metadata, &frame(6, 1)), None);
+        assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 11)), earlier);
+        // What the log knows counts, whether anything came from there or not.
+        create_cluster(&mut metadata, node);
         let incarnation = Incarnation(9);
         metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation }));
         assert_eq!(refusal(&Gatekeeper::default(), &metadata, &frame(8, 1)), earlier);
@@ -166,19 +170,7 @@ mod tests {
     fn frames_of_a_removed_node_are_refused() {
         let mut metadata = Metadata::default();
         let node = NodeId(1);
-        let first = NodeRecord {
-            id: node,
-            name: "one".into(),
-            connstr: "host=one".into(),
-            system_identifier: SystemIdentifier(1),
-            state: NodeState::Active,
-        };
-        let cluster_id = ClusterId("c".into());
-        metadata.apply(MetadataCommand::CreateCluster {
-            cluster_id,
-            first,
-            limits: LogLimits::default(),
-        });
+        create_cluster(&mut metadata, node);
         metadata.apply(MetadataCommand::RemoveNode { node });
         let refused = refusal(&Gatekeeper::default(), &metadata, &frame(9, 1));
         assert_eq!(refused, Some(RaftError::Removed { node }));

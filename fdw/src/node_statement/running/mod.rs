@@ -3,7 +3,6 @@
 
 mod owners;
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
@@ -14,6 +13,7 @@ use pg::attributes::attributes;
 use pg::compat::{self, copy_datum};
 use pg::lists::cells;
 use pg::strings::text_of;
+use pg::walk::replace_in_tree;
 use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{self, CustomScanState, Node, NodeTag, PlanState};
 
@@ -574,47 +574,26 @@ impl Running {
     }
 }
 
-/// What earlier sources have returned, on its way into a later one.
-struct Returned<'a> {
-    columns: &'a [(pg_sys::Datum, bool)],
-    /// Whether the later source reads any of the columns.
-    is_read: bool,
-}
-
 /// A copy of a source with what earlier ones have returned, and whether it reads any of that.
 unsafe fn with_values(
     source: *mut pg_sys::Query,
     columns: &[(pg_sys::Datum, bool)],
 ) -> (*mut pg_sys::Query, bool) {
-    let mut returned = Returned { columns, is_read: false };
-    // SAFETY: a valid query, which is copied; the columns come back as the context.
-    let copy = unsafe { compat::mutate_query(source, put_in, (&raw mut returned).cast(), 0) };
-    (copy, returned.is_read)
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn put_in(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the struct of `with_values`.
-    unsafe {
-        match (*node).type_ {
-            NodeTag::T_Param if (*node.cast::<pg_sys::Param>()).paramid >= FIRST => {
-                let parameter = &*node.cast::<pg_sys::Param>();
-                let returned = &mut *context.cast::<Returned>();
-                returned.is_read = true;
-                let (value, is_null) = returned.columns[(parameter.paramid - FIRST) as usize];
-                let (mut length, mut is_by_value) = (0, false);
-                pg_sys::get_typlenbyval(parameter.paramtype, &mut length, &mut is_by_value);
-                let (kind, collation) = (parameter.paramtype, parameter.paramcollid);
-                let length = i32::from(length);
-                pg_sys::makeConst(kind, -1, collation, length, value, is_null, is_by_value).cast()
-            }
-            NodeTag::T_Query => compat::mutate_query(node.cast(), put_in, context, 0).cast(),
-            _ => compat::mutate_expression(node, put_in, context),
-        }
-    }
+    let mut is_read = false;
+    // SAFETY: `source` is a valid query, and the cast follows the tag.
+    let copy = unsafe {
+        replace_in_tree(source, &mut |node, tag| {
+            let parameter = (tag == NodeTag::T_Param).then(|| &*node.cast::<pg_sys::Param>())?;
+            let (value, is_null) = columns[usize::try_from(parameter.paramid - FIRST).ok()?];
+            is_read = true;
+            let (mut length, mut is_by_value) = (0, false);
+            pg_sys::get_typlenbyval(parameter.paramtype, &mut length, &mut is_by_value);
+            let (kind, collation, length) =
+                (parameter.paramtype, parameter.paramcollid, length.into());
+            Some(pg_sys::makeConst(kind, -1, collation, length, value, is_null, is_by_value).cast())
+        })
+    };
+    (copy, is_read)
 }
 
 fn counts(effort: &Effort) -> (u64, u64) {

@@ -3,11 +3,9 @@
 //! takes its place before they are planned.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::lists::list_of;
-use pg::walk::{any, walk_tree};
-use pg::{OrRaise, Report, compat};
+use pg::walk::{any, replace_in_tree, walk_tree};
+use pg::{OrRaise, Report};
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
 
@@ -26,7 +24,7 @@ const IDENTITY: pg_sys::Oid = pg_sys::C_COLLATION_OID;
 pub unsafe fn replace_identity_values(
     query: *mut pg_sys::Query,
 ) -> Result<*mut pg_sys::Query, Report> {
-    // SAFETY: `query` belongs to the planner; the mutator needs no context.
+    // SAFETY: `query` belongs to the planner; the cast follows the tag.
     unsafe {
         let writes =
             (*query).commandType != pg_sys::CmdType::CMD_SELECT || (*query).hasModifyingCTE;
@@ -36,26 +34,11 @@ pub unsafe fn replace_identity_values(
         {
             return Ok(query);
         }
-        Ok(compat::mutate_query(query, mutate, std::ptr::null_mut(), 0))
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tags; the mutator copies what it changes.
-    unsafe {
-        match (*node).type_ {
-            NodeTag::T_NextValueExpr => {
-                let drawn: *mut pg_sys::NextValueExpr = node.cast();
-                let call = identity_call((*drawn).seqid, (*drawn).typeId);
-                call.or_raise().unwrap_or(node)
-            }
-            NodeTag::T_Query => compat::mutate_query(node.cast(), mutate, context, 0).cast(),
-            _ => compat::mutate_expression(node, mutate, context),
-        }
+        Ok(replace_in_tree(query, &mut |node, tag| {
+            let drawn = (tag == NodeTag::T_NextValueExpr)
+                .then(|| &*node.cast::<pg_sys::NextValueExpr>())?;
+            identity_call(drawn.seqid, drawn.typeId).or_raise()
+        }))
     }
 }
 
