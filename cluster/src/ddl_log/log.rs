@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_ends_what_earlier_lives_held_and_no_more() {
+    fn a_restart_ends_what_earlier_incarnations_held_and_no_more() {
         let mut log = DdlLog::default();
         let token = take(&mut log, holder(1, 1));
         for (node, incarnation) in [(2, 99), (1, 10)] {

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_without_its_worker_claims_the_job_anew() {
+    fn a_driver_without_its_worker_claims_the_job_again() {
         let jobs = jobs([claim(1, 0)]);
         assert_eq!(seen_by(1, &jobs, &[driver(1)], &[1, 2, 3]), []);
         let again = vec![Action::Claim { job: ONE, after: 1 }];

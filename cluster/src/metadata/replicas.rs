@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_an_earlier_life_says_nothing_of_its_replicas() {
+    fn a_server_of_an_earlier_incarnation_says_nothing_of_its_replicas() {
         let mut metadata = cluster();
         let earlier = Outcome::Refused(Refusal::EarlierIncarnation { id: NODE });
         assert_eq!(tell(&mut metadata, note(9, 1, &[2])), earlier);

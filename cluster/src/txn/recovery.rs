@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_of_a_former_life_is_over_though_its_id_runs_again_or_comes_again() {
+    fn a_transaction_of_a_former_incarnation_is_over_though_its_id_runs_again_or_comes_again() {
         let former = |xid| transaction(Incarnation(19), xid);
         assert_eq!(local_outcome(former(99), state(true)), LocalOutcome::Over);
         // It never reached the disk, and nobody has had it since.
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_the_data_directory_does_not_remember_decides_nothing() {
+    fn an_incarnation_that_the_data_directory_does_not_remember_decides_nothing() {
         let copy = CoordinatorState { remembers_incarnation: false, ..state(false) };
         let outcome = local_outcome(transaction(Incarnation(19), 5), copy);
         assert_eq!(outcome, LocalOutcome::Unknown);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_that_this_life_has_not_given_decides_nothing() {
+    fn an_id_that_this_incarnation_has_not_given_decides_nothing() {
         assert_eq!(local_outcome(transaction(NOW, 100), state(false)), LocalOutcome::Unknown);
     }
 

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_id_in_another_life_is_another_transaction() {
+    fn the_same_id_in_another_incarnation_is_another_transaction() {
         let mut listing = Listing::default();
         listing.note(NodeId(2), [transaction(5)]);
         let later = TransactionName { incarnation: Incarnation(2), ..transaction(5) };

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_introduction_does_not_end_the_life_of_a_server_that_runs() {
+    fn an_introduction_does_not_end_the_incarnation_of_a_server_that_runs() {
         let (gatekeeper, metadata) = (Gatekeeper::default(), Metadata::default());
         assert_eq!(refusal(&gatekeeper, &metadata, &frame(5, 10)), None);
         let envelope = Envelope::new(&identity(1), (Incarnation(6), 1), NodeId(2), Ask::Introduce);

@@ -37,7 +37,7 @@ fn is_fenced(node: &Node) {
 }
 
 #[test]
-fn a_copy_from_before_the_last_start_does_not_take_part_until_it_joins_anew() {
+fn a_copy_from_before_the_last_start_does_not_take_part_until_it_joins_again() {
     let mut stage = Stage::cluster(3);
     let copied = stage.root().join("copy");
     stage.node_mut(3).stop();

@@ -67,7 +67,7 @@ fn a_frame_of_another_cluster_or_for_another_node_is_refused() {
 }
 
 #[test]
-fn a_frame_that_was_here_or_is_of_an_earlier_life_is_refused_and_logged() {
+fn a_frame_that_was_here_or_is_of_an_earlier_incarnation_is_refused_and_logged() {
     let stage = Stage::cluster(1);
     let node = stage.node(1);
     let send = |incarnation, number| rpc(node, numbered_frame("c0ffee", 1, incarnation, number));

@@ -273,7 +273,7 @@ fn a_node_that_has_failed_to_join_neither_answers_nor_joins_with_an_old_schema()
 }
 
 #[test]
-fn rights_keep_their_grantors_on_a_newcomer_and_in_a_table_made_anew() -> anyhow::Result<()> {
+fn rights_keep_their_grantors_on_a_newcomer_and_in_a_table_rebuilt() -> anyhow::Result<()> {
     const RIGHTS: &str = r#"SELECT string_agg(concat(name, ' ', acl), E'\n' ORDER BY name) FROM (
         SELECT relname::text, relacl FROM pg_class WHERE relnamespace = '"S"'::regnamespace AND relkind <> ALL ('{i,I}')
         UNION ALL SELECT attrelid::regclass || attname, attacl FROM pg_attribute WHERE attname = 'it''s' AND attacl IS NOT NULL

@@ -292,7 +292,7 @@ fn group_is_whole(cluster: &TestCluster, parts: i64) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_job_that_makes_partitions_anew_survives_or_leaves_nothing() -> anyhow::Result<()> {
+fn a_job_that_rebuilds_partitions_survives_or_leaves_nothing() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     cluster.session(1)?.run(GROUP)?;
     let asked = |parts: i64| {

@@ -100,7 +100,7 @@ fn a_trigger_within_a_cascade_locks_a_row_for_all_nodes() -> anyhow::Result<()> 
 }
 
 #[test]
-fn an_update_does_not_skip_a_row_without_a_key_that_was_sent_anew() -> anyhow::Result<()> {
+fn an_update_does_not_skip_a_row_without_a_key_that_was_sent_again() -> anyhow::Result<()> {
     let cluster = with_table(2)?;
     let (one, add) = (cluster.session(1)?, "UPDATE t SET v = v + 1 WHERE id = 1");
     one.run("ALTER TABLE t DROP CONSTRAINT t_pkey")?;

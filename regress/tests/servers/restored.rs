@@ -18,7 +18,7 @@ fn copy(from: &PathBuf, to: &PathBuf) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_restored_server_is_refused_and_what_it_held_can_be_made_anew() -> anyhow::Result<()> {
+fn a_restored_server_is_refused_and_what_it_held_can_be_rebuilt() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let (one, admin) = (cluster.session(1)?, cluster.superuser(1)?);
     one.run(

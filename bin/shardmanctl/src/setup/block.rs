@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_is_written_once_and_then_anew() {
+    fn a_block_is_written_once_and_then_again() {
         let file = "# comment\nport = 1";
         let once = at_end(file, "a = 1\n");
         assert!(once.starts_with("# comment\nport = 1\n# BEGIN shardmanctl"), "{once}");

@@ -209,7 +209,7 @@ fn a_prepared_transaction_is_its_coordinators() {
 }
 
 #[test]
-fn a_wait_that_began_anew_does_not_stand() {
+fn a_wait_that_began_again_does_not_stand() {
     let mut stage = Stage::new(2, &[1, 2]);
     stage.wait(2, 0, 1);
     stage.wait(1, 1, 0);

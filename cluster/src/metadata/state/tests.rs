@@ -144,7 +144,7 @@ fn a_removed_nodes_id_is_not_given_again() {
 }
 
 #[test]
-fn the_last_life_of_a_member_is_known_and_no_earlier_one_follows() {
+fn the_last_incarnation_of_a_member_is_known_and_no_earlier_one_follows() {
     let mut metadata = cluster_of_one();
     let begin = |id, incarnation| {
         let (node, incarnation) = (NodeId(id), Incarnation(incarnation));

@@ -13,7 +13,9 @@ const QUERIES: [&str; 2] = [
 
 /// A partition moves, and the third node is not told that it has. What it is asked
 /// meanwhile, by plans from before, it answers rightly or with 40001.
-pub fn whoever_has_not_heard_of_a_move_misses_no_rows(cluster: &TestCluster) -> anyhow::Result<()> {
+pub fn a_node_that_has_not_heard_of_a_move_misses_no_rows(
+    cluster: &TestCluster,
+) -> anyhow::Result<()> {
     let first = cluster.session(1)?;
     let source = first
         .integer("SELECT node_id FROM shardman.parts WHERE rel = 'line'::regclass AND pnum = 0")?;

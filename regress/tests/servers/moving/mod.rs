@@ -62,7 +62,7 @@ fn rows_and_clients_stay_right_while_partitions_move() -> anyhow::Result<()> {
         }
         Ok(())
     })?;
-    late::whoever_has_not_heard_of_a_move_misses_no_rows(&cluster)?;
+    late::a_node_that_has_not_heard_of_a_move_misses_no_rows(&cluster)?;
     let twice = session.integer(
         r#"SELECT count(*) FROM (SELECT serial FROM "Order's" GROUP BY serial HAVING count(*) > 1) AS s"#,
     )?;

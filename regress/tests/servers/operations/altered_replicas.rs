@@ -103,7 +103,7 @@ fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Resul
 }
 
 #[test]
-fn replicas_get_the_old_rows_first_or_are_made_anew() -> anyhow::Result<()> {
+fn replicas_get_the_old_rows_first_or_are_rebuilt() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (source, holder) = (cluster.session(1)?, cluster.session(2)?);
     let all = [&source, &holder];

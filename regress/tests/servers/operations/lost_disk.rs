@@ -130,7 +130,7 @@ impl<'a> LostDisk<'a> {
             other.value(&format!("SELECT connstring FROM shardman.nodes WHERE id = {id}"))?;
         let removed = format!("SELECT shardman.wait_cmd(shardman.rm_node({id}, force => true))");
         ensure!(other.value(&removed)? == "done");
-        erased.make_anew()?;
+        erased.recreate()?;
         cluster.on_node("start", node)?;
         cluster.superuser(node)?.run("CREATE EXTENSION shardman")?;
         other.run(&format!("SELECT shardman.add_node($${address} user=postgres$$)"))?;

@@ -63,7 +63,7 @@ impl Erased {
     }
 
     /// Makes an empty server there.
-    pub fn make_anew(self) -> anyhow::Result<()> {
+    pub fn recreate(self) -> anyhow::Result<()> {
         let mut make = program("initdb", &self.directory)?;
         make.args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8"]);
         make.args(["--no-sync", "--no-instructions", "--pgdata"]).arg(&self.directory);

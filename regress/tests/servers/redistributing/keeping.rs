@@ -171,7 +171,7 @@ fn is_to_be_repeated(error: &anyhow::Error) -> bool {
 }
 
 #[test]
-fn no_trigger_or_publication_goes_with_a_table_that_is_made_anew() -> anyhow::Result<()> {
+fn no_trigger_or_publication_goes_with_a_table_that_is_rebuilt() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(
