@@ -175,3 +175,15 @@ pub unsafe fn null_like(expression: *mut Node) -> *mut Node {
         pg_sys::makeNullConst(kind, modifier, collation).cast()
     }
 }
+
+/// A reference to column `number` of range table entry `index`, with the type of an expression.
+///
+/// # Safety
+/// `expression` is valid.
+pub unsafe fn column_like(index: i32, number: i16, expression: *mut Node) -> *mut Node {
+    // SAFETY: `expression` is valid.
+    unsafe {
+        let (kind, modifier, collation) = type_of(expression);
+        pg_sys::makeVar(index, number, kind, modifier, collation, 0).cast()
+    }
+}

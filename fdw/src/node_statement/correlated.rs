@@ -8,7 +8,7 @@ use std::ffi::CStr;
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
-use pg::nodes::make_node;
+use pg::nodes::{column_like, make_node};
 use pg::strings::string_node;
 use pg::walk::{Step, any, replace_nodes, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
@@ -271,9 +271,7 @@ impl Groups {
                 self.columns.push(value);
                 self.columns.len() - 1
             });
-            let (kind, modifier) = (pg_sys::exprType(value), pg_sys::exprTypmod(value));
-            let collation = pg_sys::exprCollation(value);
-            pg_sys::makeVar(self.index, at as i16 + 1, kind, modifier, collation, 0).cast()
+            column_like(self.index, at as i16 + 1, value)
         }
     }
 }

@@ -8,7 +8,7 @@ use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::lists::{cells, entry_at};
-use pg::nodes::make_node;
+use pg::nodes::{column_like, make_node};
 use pg::{compat, strings};
 use pgrx::pg_sys::{self, Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
@@ -207,10 +207,7 @@ impl Lift {
 /// A column of the fragment's rows.
 unsafe fn variable(number: i16, expression: *mut Node) -> *mut Node {
     // SAFETY: a valid expression.
-    unsafe {
-        let (kind, modifier) = (pg_sys::exprType(expression), pg_sys::exprTypmod(expression));
-        pg_sys::makeVar(1, number, kind, modifier, pg_sys::exprCollation(expression), 0).cast()
-    }
+    unsafe { column_like(1, number, expression) }
 }
 
 #[pgrx::pg_guard]

@@ -8,7 +8,7 @@ use cluster::TableId;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, entry_at};
-use pg::nodes::make_node;
+use pg::nodes::{column_like, make_node};
 use pg::strings::string_node;
 use pgrx::pg_sys::{
     self, Aggref, CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause,
@@ -288,14 +288,7 @@ unsafe fn send_whole(query: *mut Query, is_whole: bool) -> Parts {
             }
             number += 1;
             let expression: *mut Node = (*entry).expr.cast();
-            let variable = pg_sys::makeVar(
-                1,
-                number,
-                pg_sys::exprType(expression),
-                pg_sys::exprTypmod(expression),
-                pg_sys::exprCollation(expression),
-                0,
-            );
+            let variable = column_like(1, number, expression);
             let shown: *mut pg_sys::TargetEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
             (*shown).expr = variable.cast();
             (*shown).resno = number;

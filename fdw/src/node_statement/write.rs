@@ -8,7 +8,7 @@ use std::ptr::null_mut;
 
 use pg::Error;
 use pg::lists::cells;
-use pg::nodes::make_node;
+use pg::nodes::{column_like, make_node};
 use pgrx::pg_sys::{
     self, CmdType, CustomScan, ModifyTable, Node, NodeTag, Plan, PlannedStmt, Query, TargetEntry,
 };
@@ -205,14 +205,7 @@ impl Write {
             (*scan).custom_plans = pg_sys::lappend(null_mut(), child.cast());
             for (number, output) in (1i16..).zip(cells::<TargetEntry>((*child).targetlist)) {
                 let expression: *mut Node = (*output).expr.cast();
-                let variable = pg_sys::makeVar(
-                    pg_sys::INDEX_VAR,
-                    number,
-                    pg_sys::exprType(expression),
-                    pg_sys::exprTypmod(expression),
-                    pg_sys::exprCollation(expression),
-                    0,
-                );
+                let variable = column_like(pg_sys::INDEX_VAR, number, expression);
                 let from: *mut TargetEntry = pg_sys::copyObjectImpl(output.cast()).cast();
                 let to: *mut TargetEntry = pg_sys::copyObjectImpl(output.cast()).cast();
                 (*to).expr = variable.cast();

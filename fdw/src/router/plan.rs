@@ -5,7 +5,7 @@ use std::ffi::c_char;
 use std::ptr::null_mut;
 
 use pg::lists::{cells, entry_at};
-use pg::nodes::make_node;
+use pg::nodes::{column_like, make_node};
 use pg::plan_dependencies::plan_expression;
 use pg::syscache::relation_kind;
 use pg::{Error, Report, compat};
@@ -161,14 +161,7 @@ pub unsafe fn returning(query: *mut pg_sys::Query) -> *mut pg_sys::CustomScan {
             let expression: *mut Node = pg_sys::copyObjectImpl((*entry).expr.cast()).cast();
             let expression = compat::without_joins(query, expression);
             let from = pg_sys::makeTargetEntry(expression.cast(), number, (*entry).resname, false);
-            let variable = pg_sys::makeVar(
-                pg_sys::INDEX_VAR,
-                number,
-                pg_sys::exprType(expression),
-                pg_sys::exprTypmod(expression),
-                pg_sys::exprCollation(expression),
-                0,
-            );
+            let variable = column_like(pg_sys::INDEX_VAR, number, expression);
             let to = pg_sys::makeTargetEntry(variable.cast(), number, (*entry).resname, false);
             (*to).resorigtbl = (*entry).resorigtbl;
             (*to).resorigcol = (*entry).resorigcol;

@@ -8,7 +8,7 @@ use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use pg::lists::{cells, entry_at, list_of};
-use pg::nodes::{depends_on_rows, make_node};
+use pg::nodes::{column_like, depends_on_rows, make_node};
 use pg::{Error, Report, strings};
 use pgrx::pg_sys::{self, CmdType, List, Node, NodeTag, RTEKind, TargetEntry};
 
@@ -146,9 +146,7 @@ unsafe fn around_select(query: *mut pg_sys::Query) -> *mut pg_sys::Query {
             let named = (*name.cast::<pg_sys::String>()).sval;
             let output = pg_sys::makeTargetEntry(value.cast(), number, named, false);
             (*select).targetList = pg_sys::lappend((*select).targetList, output.cast());
-            let (kind, modifier) = (pg_sys::exprType(old), pg_sys::exprTypmod(old));
-            let collation = pg_sys::exprCollation(old);
-            (*target).expr = pg_sys::makeVar(index, number, kind, modifier, collation, 0).cast();
+            (*target).expr = column_like(index, number, old).cast();
         }
         (*entry).subquery = select;
         (*(*entry).eref).colnames = names;

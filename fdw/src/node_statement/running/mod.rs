@@ -10,12 +10,12 @@ use cluster::NodeId;
 use cluster::sharding::{Kept, Share, Steady};
 use pg::Error;
 use pg::attributes::attributes;
-use pg::compat::{self, copy_datum};
+use pg::compat::copy_datum;
 use pg::lists::cells;
 use pg::strings::text_of;
 use pg::walk::replace_in_tree;
 use pgrx::PgMemoryContexts;
-use pgrx::pg_sys::{self, CustomScanState, Node, NodeTag, PlanState};
+use pgrx::pg_sys::{self, CustomScanState, NodeTag, PlanState};
 
 use super::arrays::length;
 use super::exchange;
