@@ -39,6 +39,13 @@ pub fn is_extreme(aggregate: pg_sys::Oid) -> bool {
     columns(aggregate, [SORT_OPERATOR]).is_some_and(|[operator]| operator != pg_sys::InvalidOid)
 }
 
+/// Whether an aggregate has the state of `array_agg()` or `string_agg()`, which PostgreSQL serializes from version 16
+/// on. An array's state depends on the node's OIDs and the client's encoding, and neither is smaller than its rows.
+fn collects_rows(aggregate: pg_sys::Oid) -> bool {
+    const SERIALIZERS: [u32; 3] = [6294, 6297, 6300];
+    columns(aggregate, [SERIAL_FUNCTION]).is_some_and(|[it]| SERIALIZERS.contains(&it.to_u32()))
+}
+
 /// How the other side returns the transition state of a partial aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateForm {
@@ -63,6 +70,9 @@ pub unsafe fn state_form(aggregate: *const pg_sys::Aggref) -> Result<StateForm, 
     let resolved = unsafe { (*aggregate).aggtranstype };
     if declared != resolved {
         return Err(NotShippable { reason: "an aggregate's state has no type of its own" });
+    }
+    if collects_rows(function) {
+        return Err(NotShippable { reason: "an aggregate's state holds all its rows" });
     }
     if final_function == pg_sys::InvalidOid
         && is_builtin(resolved)
@@ -94,6 +104,7 @@ pub unsafe fn transition(aggregate: *const pg_sys::Aggref) -> Option<Transition>
             || !a.aggdistinct.is_null()
             || !a.aggdirectargs.is_null()
             || a.agglevelsup != 0
+            || collects_rows(a.aggfnoid)
         {
             return None;
         }

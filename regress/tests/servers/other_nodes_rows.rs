@@ -324,3 +324,23 @@ fn a_foreign_key_that_missed_a_deletion_is_not_valid_any_more() -> anyhow::Resul
     assert_eq!(error.code().code(), "23503", "{error:?}");
     Ok(())
 }
+
+#[test]
+fn arrays_are_aggregated_whatever_the_oids_and_the_encoding() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TYPE mood AS ENUM ('sad');
+         CREATE TABLE t (id int, word text, mood mood) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT generate_series(1, 12), 'ä', 'sad'",
+    )?;
+    session.run("SET client_encoding = LATIN1")?;
+    for (value, element) in [("word", "chr(228)"), ("mood", "'sad'"), ("ARRAY[mood]", "'sad'")] {
+        for is_enabled in ["on", "off"] {
+            session.run(&format!("SET shardman.enable_node_statements = {is_enabled}"))?;
+            let query = format!("SELECT {element} = ALL (array_agg({value})) FROM t");
+            assert_eq!(session.value(&query)?, "t", "{query}");
+        }
+    }
+    Ok(())
+}
