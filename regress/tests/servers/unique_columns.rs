@@ -358,13 +358,15 @@ fn rows_are_found_by_them(cluster: &TestCluster) -> anyhow::Result<()> {
     sessions[1].run("SET ROLE looker")?;
     assert_eq!(sessions[1].value("SELECT v FROM found WHERE n = 77")?, "11");
     sessions[1].run("INSERT INTO found VALUES (1001, 5000)")?;
+    // Minor releases of PostgreSQL differ in how they refuse an argument of type internal.
+    let of_internal = sessions[1].failure("SELECT internal_out(NULL)")?;
     for (statement, code) in [
         ("SELECT id FROM found WHERE n = 77", "42501"),
         ("INSERT INTO found VALUES (1002, 5000)", "23505"),
         ("CREATE UNIQUE INDEX ON found (v)", "42501"),
         ("ALTER TABLE found DROP CONSTRAINT found_n_key", "42501"),
         ("DROP TRIGGER found_n_key ON found", "2BP01"),
-        ("SELECT shardman.find_by_unique_key(NULL)", "42883"),
+        ("SELECT shardman.find_by_unique_key(NULL)", of_internal.code().code()),
         ("SELECT * FROM shardman_unique.found_n_key_1", "42501"),
     ] {
         assert_eq!(sessions[1].failure(statement)?.code().code(), code, "{statement}");
