@@ -230,7 +230,9 @@ unsafe fn written_by(
         )
         .then(|| (*pg_sys::ExecFetchSlotHeapTuple(row, false, null_mut())).t_data)
         .filter(|header| {
-            pg_sys::TransactionIdIsCurrentTransactionId(pg_sys::HeapTupleHeaderGetXmin(*header))
+            pg_sys::TransactionIdIsCurrentTransactionId(pg_sys::htup::HeapTupleHeaderGetXmin(
+                *header,
+            ))
         })
         .map(|header| pg_sys::HeapTupleHeaderGetCmin(header));
         pg_sys::ExecDropSingleTupleTableSlot(row);

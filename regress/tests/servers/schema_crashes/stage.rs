@@ -242,7 +242,7 @@ impl Stage {
             "SELECT count(*) FROM pg_attribute WHERE attrelid = 't'::regclass AND attname = '{column}'"
         );
         let changed = format!("SELECT count(*) FROM t WHERE v = {number} + 1");
-        let outcome = eventually("all nodes agree", RECOVERY_BOUND, || {
+        let found = eventually("all nodes agree", RECOVERY_BOUND, || {
             let mut seen = Vec::new();
             for node in 1..=NODES {
                 let session = self.session(node)?;
@@ -269,10 +269,10 @@ impl Stage {
             Outcome::Unknown => &[(1, rows), (0, 0)],
         };
         ensure!(
-            expected.contains(&outcome),
+            expected.contains(&found),
             "{} columns and {} rows of the transaction, {outcome:?}",
-            outcome.0,
-            outcome.1
+            found.0,
+            found.1
         );
         Ok(())
     }
