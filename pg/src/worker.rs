@@ -125,15 +125,18 @@ pub fn is_shutdown_requested() -> bool {
     IS_SHUTDOWN_REQUESTED.load(Ordering::Relaxed)
 }
 
-/// Reloads the configuration files if this process is a worker that has received a SIGHUP, and returns whether it did.
+/// Reloads the configuration files after a SIGHUP, and returns whether it did. Also for a backend that works for a job.
 #[allow(unsafe_code)]
 pub fn reread_settings() -> bool {
-    let is_requested = BackgroundWorker::sighup_received();
-    if is_requested {
-        // SAFETY: this is the main thread. As in a backend, a transaction may be open, and keeps what it has SET.
-        unsafe { pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP) };
+    // SAFETY: this is the main thread, and the signal handler only sets the flag. A transaction keeps what it has SET.
+    unsafe {
+        let is_requested = (&raw const pg_sys::ConfigReloadPending).read_volatile() != 0;
+        if is_requested {
+            (&raw mut pg_sys::ConfigReloadPending).write_volatile(0);
+            pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP);
+        }
+        is_requested
     }
-    is_requested
 }
 
 /// Waits for `time`, or until another process wakes this worker. Returns false if a shutdown is requested.

@@ -26,6 +26,9 @@ pub fn set_apply_settings(schema: &str, leaves: &[Leaf], is_local: bool) -> Resu
                                JOIN pg_catalog.pg_opclass AS o ON o.oid OPERATOR(pg_catalog.=) ANY (i.indclass)
                           WHERE i.indrelid OPERATOR(pg_catalog.=) ANY ($1) AND i.indisprimary) AS used(id)
                          JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) used.id)], ', '), $2),
+                -- A reload must not change these two while the source prints values with them.
+                pg_catalog.set_config('timezone', pg_catalog.current_setting('timezone'), $2),
+                pg_catalog.set_config('lc_monetary', pg_catalog.current_setting('lc_monetary'), $2),
                 pg_catalog.set_config('datestyle', 'ISO', $2),
                 pg_catalog.set_config('intervalstyle', 'postgres', $2),
                 pg_catalog.set_config('extra_float_digits', '3', $2),
