@@ -71,14 +71,19 @@ fn a_table_with_a_log_may_be_truncated_while_a_node_joins() -> anyhow::Result<()
 fn a_table_may_be_truncated_while_a_node_rebuilds_those_of_its_log() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let (admin, holder) = (create_tables(&cluster, ", log = 'l'")?, cluster.superuser(1)?);
+    // The name holds up the node's schema changes, and with them the log.
+    cluster.superuser(3)?.run("CREATE TABLE c ()")?;
     cluster.on_node("stop", 3)?;
     until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    admin.run("CREATE TABLE c (id int PRIMARY KEY, v text) WITH (replicated, log = 'l')")?;
     // These are more bytes than a log keeps for a node that is down.
     for id in 0..26 {
-        admin.run(&format!("INSERT INTO a VALUES ({id}, repeat('x', 1000000))"))?;
+        admin.run(&format!("INSERT INTO c VALUES ({id}, repeat('x', 1000000))"))?;
     }
     holder.run("BEGIN; LOCK a")?;
     cluster.on_node("start", 3)?;
+    until(&admin, "l::text ~ 'tables of the log have changed' FROM shardman.logs AS l")?;
+    cluster.superuser(3)?.run("DROP TABLE c")?;
     until(&admin, &format!("count(*) = 1 {WAITING}"))?;
     admin.run("UPDATE b SET v = 2")?;
     admin.run(TRUNCATE)?;

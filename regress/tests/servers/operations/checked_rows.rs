@@ -73,8 +73,12 @@ fn functions_of_copies_find_their_helpers_in_the_default_search_path() -> anyhow
          CREATE FUNCTION norm(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT helper($1)';
          CREATE TABLE t (id int PRIMARY KEY, n int GENERATED ALWAYS AS (norm(id)) STORED)
              WITH (distributed_by = 'id', num_parts = 3, replicas = 1);
-         CREATE INDEX ON t (norm(id)); INSERT INTO t SELECT generate_series(1, 12)",
+         INSERT INTO t SELECT generate_series(1, 12)",
     )?;
+    // Later versions build every index with a search path that lacks the helper.
+    if one.integer("SHOW server_version_num")? < 170000 {
+        one.run("CREATE INDEX ON t (norm(id))")?;
+    }
     have_replicas(&nodes)?;
     one.run("INSERT INTO t SELECT generate_series(13, 24)")?;
     are_equal(&nodes)?;
