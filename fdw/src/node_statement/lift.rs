@@ -142,7 +142,7 @@ impl Lift {
                 self.outputs.push(Output { wanted, here, is_key });
                 self.outputs.len() - 1
             });
-            variable(at as i16 + 1, self.outputs[at].here)
+            column_like(1, at as i16 + 1, self.outputs[at].here)
         }
     }
 
@@ -202,12 +202,6 @@ impl Lift {
             Some(combined.cast())
         }
     }
-}
-
-/// A column of the fragment's rows.
-unsafe fn variable(number: i16, expression: *mut Node) -> *mut Node {
-    // SAFETY: a valid expression.
-    unsafe { column_like(1, number, expression) }
 }
 
 #[pgrx::pg_guard]

@@ -42,6 +42,7 @@ pub fn is_extreme(aggregate: pg_sys::Oid) -> bool {
 /// Whether an aggregate has the state of `array_agg()` or `string_agg()`, which PostgreSQL serializes from version 16
 /// on. An array's state depends on the node's OIDs and the client's encoding, and neither is smaller than its rows.
 fn collects_rows(aggregate: pg_sys::Oid) -> bool {
+    // array_agg_serialize, array_agg_array_serialize and string_agg_serialize.
     const SERIALIZERS: [u32; 3] = [6294, 6297, 6300];
     columns(aggregate, [SERIAL_FUNCTION]).is_some_and(|[it]| SERIALIZERS.contains(&it.to_u32()))
 }

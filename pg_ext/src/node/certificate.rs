@@ -1,6 +1,5 @@
 //! The certificate that this server shows to its clients.
 
-use std::ffi::CStr;
 use std::path::PathBuf;
 
 use pg::{OrRaise, Report, guc};
@@ -11,12 +10,11 @@ use x509_parser::pem::Pem;
 #[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn certificate_end() -> Option<i64> {
-    let setting = |name: &CStr| guc::value_of(name);
-    if setting(c"ssl") != "on" {
+    if guc::value_of(c"ssl") != "on" {
         return None;
     }
-    let data_directory = PathBuf::from(setting(c"data_directory"));
-    let path = data_directory.join(setting(c"ssl_cert_file"));
+    let data_directory = PathBuf::from(guc::value_of(c"data_directory"));
+    let path = data_directory.join(guc::value_of(c"ssl_cert_file"));
     let unreadable = |detail: String| {
         let code = PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR;
         let message = format!("could not read the certificate \"{}\"", path.display());

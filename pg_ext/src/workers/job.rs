@@ -1,7 +1,7 @@
 //! The dynamic worker: one job's driver on this node, or its task here.
 
 use cluster::jobs::{JobId, Role, Running};
-use pg::guc::read_setting;
+use pg::guc;
 use pg::transaction;
 use pgrx::prelude::*;
 
@@ -40,7 +40,7 @@ pg::worker_main!(shardman_job_main, worker::run_dynamic(run_job));
 
 fn run_job(argument: &str) {
     // A step that the log has as done is not repeated, so a standby that is promoted must have its commits.
-    let applies = read_setting(c"synchronous_commit").is_some_and(|(_, now)| now == "remote_apply");
+    let applies = guc::value_of(c"synchronous_commit") == "remote_apply";
     worker::fix_setting(("synchronous_commit", if applies { "remote_apply" } else { "on" }));
     let Some(Running { job, role }) = read_part(argument) else { return };
     let done = transaction::catching_errors(|| {

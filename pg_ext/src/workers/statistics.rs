@@ -3,7 +3,6 @@
 //! PostgreSQL's autovacuum analyses local partitions, but neither their parent nor remote partitions. So after it has
 //! analysed a partition, a worker runs ANALYZE on the table, with samples from all nodes.
 
-use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
 use pg::relation::qualified_name;
@@ -27,8 +26,9 @@ pub struct Refresher {
 impl Refresher {
     /// Checks for outdated statistics as often as autovacuum does. Called outside of transactions.
     pub fn refresh_if_due(&mut self) -> Result<(), Report> {
-        let period = Duration::from_secs(setting(c"autovacuum_naptime").parse().unwrap_or(60));
-        let is_on = [c"autovacuum", c"track_counts"].iter().all(|name| setting(name) == "on");
+        let period =
+            Duration::from_secs(guc::value_of(c"autovacuum_naptime").parse().unwrap_or(60));
+        let is_on = [c"autovacuum", c"track_counts"].iter().all(|name| guc::value_of(name) == "on");
         let is_due = self.checked.is_none_or(|checked| checked.elapsed() >= period);
         self.worker.reap();
         if !is_on || !is_due || !self.worker.is_empty() {
@@ -41,11 +41,6 @@ impl Refresher {
         }
         Ok(())
     }
-}
-
-/// The value of one of PostgreSQL's settings.
-fn setting(name: &CStr) -> String {
-    guc::value_of(name)
 }
 
 pg::worker_main!(shardman_statistics_main, worker::run_dynamic(analyze_outdated));

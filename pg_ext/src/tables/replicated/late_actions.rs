@@ -230,9 +230,8 @@ unsafe fn written_by(
         )
         .then(|| (*pg_sys::ExecFetchSlotHeapTuple(row, false, null_mut())).t_data)
         .filter(|header| {
-            pg_sys::TransactionIdIsCurrentTransactionId(pg_sys::htup::HeapTupleHeaderGetXmin(
-                *header,
-            ))
+            let xmin = pg_sys::htup::HeapTupleHeaderGetXmin(*header);
+            pg_sys::TransactionIdIsCurrentTransactionId(xmin)
         })
         .map(|header| pg_sys::HeapTupleHeaderGetCmin(header));
         pg_sys::ExecDropSingleTupleTableSlot(row);
