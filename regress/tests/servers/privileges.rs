@@ -217,6 +217,7 @@ fn jobs_and_schema_changes_run_an_owners_code_as_the_owner() -> anyhow::Result<(
          CREATE INDEX ON p (id) WHERE id > f('predicate');
          CREATE TABLE ranged (id int, at owned)
              WITH (distributed_by = 'id', num_parts = 2, partition_by = 'at', partition_bounds = '{{1,10}}');
+         CREATE INDEX ON ranged (id) WHERE id > f('predicate of a range');
          INSERT INTO p SELECT i, '{2}' FROM generate_series(1, 9) AS i",
     )?;
     session.run(

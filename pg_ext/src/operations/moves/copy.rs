@@ -48,7 +48,8 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
         }
     }
     let source = session::for_node(relocation.source)?;
-    leaves.iter().try_for_each(|leaf| lock_against_truncate(leaf, &source))?;
+    let stored: Vec<_> =
+        leaves.iter().map(|leaf| lock_source(leaf, &source)).collect::<Result<_, _>>()?;
     let snapshot = source.query("SELECT pg_catalog.pg_current_snapshot()::pg_catalog.text", &[])?;
     let snapshot: String = rows::parse_first(&snapshot)?;
     CopiedSnapshot::parse(&snapshot).map_err(|error| {
@@ -63,8 +64,10 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     Spi::run("SET LOCAL synchronous_commit = on")?;
     let mut pace = Throttle::begin();
     let mut rows = 0;
-    for (leaf, table) in leaves.iter().zip(tables) {
-        rows += copy_leaf(leaf, table, &source, &mut pace)?;
+    for ((leaf, table), names) in leaves.iter().zip(tables).zip(stored) {
+        for name in names {
+            rows += copy_leaf(leaf, &name, table, &source, &mut pace)?;
+        }
     }
     let _acting = ActingAs::owner_of_the_catalogs();
     // Flushes the source's WAL. After a crash the source would otherwise assign transaction ids again
@@ -78,22 +81,23 @@ pub fn copy(relocation: &Relocation) -> Result<(), Report> {
     )
 }
 
-/// Locks a leaf on the source. Fails with a transient error if it may have been truncated since the snapshot.
-fn lock_against_truncate(leaf: &Leaf, source: &Remote) -> Result<(), Report> {
+/// Locks a leaf on the source, and returns the tables that store its rows: itself, or its ranges. Fails with a transient
+/// error if one may have been truncated since the snapshot.
+fn lock_source(leaf: &Leaf, source: &Remote) -> Result<Vec<String>, Report> {
     let (_acting, name) = (ActingAs::owner_of_the_catalogs(), leaf.within(LEAF_SCHEMA));
-    let new_files = format!(
-        "SELECT (SELECT 1 FROM {name} LIMIT 0) FROM pg_catalog.pg_partition_tree($1) AS t, pg_catalog.pg_class AS c
-         WHERE c.oid OPERATOR(pg_catalog.=) t.relid AND {HAS_NEW_FILE}"
+    source.query(&format!("LOCK TABLE {name} IN ACCESS SHARE MODE"), &[])?;
+    let tables = format!(
+        "SELECT CASE WHEN NOT {HAS_NEW_FILE} THEN t.relid::pg_catalog.text END FROM pg_catalog.pg_partition_tree($1) AS t
+         LEFT JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid WHERE t.isleaf"
     );
-    match source.query(&new_files, &[Some(&name)])?.is_empty() {
-        true => Ok(()),
-        false => Err(outdated(leaf)),
-    }
+    let tables = source.query(&tables, &[Some(&name)])?.into_iter().flatten();
+    tables.collect::<Option<_>>().ok_or_else(|| outdated(leaf))
 }
 
-/// Copies the rows of one leaf into `table`, and returns their number.
+/// Copies the rows that a leaf stores in the source's table `name` into `table`, and returns their number.
 fn copy_leaf(
     leaf: &Leaf,
+    name: &str,
     table: pg_sys::Oid,
     source: &Remote,
     pace: &mut Throttle,
@@ -107,13 +111,8 @@ fn copy_leaf(
         )?
         .unwrap_or_default();
         let list: Vec<_> = columns.iter().map(|column| quote_identifier(column)).collect();
-        let (name, list) = (leaf.within(LEAF_SCHEMA), list.join(", "));
-        // PostgreSQL copies a partitioned table as a query only.
-        let copied = match leaf.second_level()? {
-            Some(_) => format!("(SELECT {list} FROM {name})"),
-            None => format!("{name} ({list})"),
-        };
-        (columns, source.copy_out(&format!("COPY {copied} TO STDOUT"))?)
+        // COPY of a query would be planned, which evaluates the owner's index expressions as this superuser.
+        (columns, source.copy_out(&format!("COPY {name} ({}) TO STDOUT", list.join(", ")))?)
     };
     // Checks and generated columns are the owner's code.
     let _acting = ActingAs::restricted(owner_of(leaf.parent)?);
