@@ -261,6 +261,10 @@ fn keys_of_a_nodes_own_tables_are_not_valid_after_it_has_missed_changes() -> any
 fn a_node_returns_although_an_index_names_helpers_without_their_schemas() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let one = cluster.session(1)?;
+    // Later versions refuse to build such an index.
+    if one.integer("SHOW server_version_num")? >= 170000 {
+        return Ok(());
+    }
     one.run(
         "SET shardman.broadcast_ddl = on; CREATE SCHEMA shop; SET search_path = shop, public;
          CREATE FUNCTION shop.own(int) RETURNS int IMMUTABLE RETURN -$1;
