@@ -5,12 +5,15 @@ use regress::{ORDINARY_ROLE, Shape, TestCluster};
 
 use crate::one_node_data::warnings;
 use crate::operations::witness::plain_server;
+use crate::waiting::until;
 
 fn standalone(config: &[&str]) -> anyhow::Result<TestCluster> {
     TestCluster::untouched(&Shape { nodes: 1, is_plain: true, config })
 }
 
 const PRELOADED: &str = "shared_preload_libraries=shardman";
+const END_WRITER_LOCKS: &str =
+    "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks WHERE objsubid = 21332";
 
 #[test]
 fn the_extension_must_be_preloaded_and_in_its_database() -> anyhow::Result<()> {
@@ -513,5 +516,50 @@ fn a_newcomer_gets_the_only_object_of_schema_public() -> anyhow::Result<()> {
         let insert = "INSERT INTO s.t VALUES (7) RETURNING id";
         assert_eq!(cluster.superuser(2)?.integer(insert)?, 7, "{object}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_join_that_has_lost_its_writer_locks_does_not_activate_the_node() -> anyhow::Result<()> {
+    let (cluster, server) = (TestCluster::up(2)?, plain_server()?);
+    let (home, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    home.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    // The last round waits for this transaction.
+    two.run("BEGIN; TABLE r; PREPARE TRANSACTION 'reader'")?;
+    let add = format!("SELECT shardman.add_node('{}')", server.superuser_connstr(1));
+    std::thread::scope(|scope| {
+        let joining = scope.spawn(|| cluster.superuser(2)?.failure(&add));
+        until(&two, "count(*) = 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted")?;
+        home.run(END_WRITER_LOCKS)?;
+        two.run("COMMIT PREPARED 'reader'")?;
+        joining.join().expect("no panic")
+    })?;
+    assert_eq!(two.value("SELECT state FROM shardman.nodes WHERE id = 3")?, "joining");
+    home.run("INSERT INTO r VALUES (1)")?;
+    two.run(&add)?;
+    assert_eq!(server.session(1)?.integer("TABLE r")?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_returning_node_that_has_lost_its_writer_locks_misses_no_write() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let home = cluster.superuser(1)?;
+    home.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    // The node will wait for this transaction after it has got the home's rows.
+    cluster.superuser(3)?.run("BEGIN; TABLE r; PREPARE TRANSACTION 'reader'")?;
+    cluster.on_node("stop", 3)?;
+    until(&home, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    cluster.on_node("start", 3)?;
+    let returning = cluster.superuser(3)?;
+    until(
+        &returning,
+        "count(*) = 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted",
+    )?;
+    home.run(END_WRITER_LOCKS)?;
+    home.run("INSERT INTO r VALUES (1)")?;
+    returning.run("COMMIT PREPARED 'reader'")?;
+    until(&returning, "count(*) >= 0 FROM r")?;
+    assert_eq!(returning.integer("SELECT count(*) FROM r")?, 1);
     Ok(())
 }

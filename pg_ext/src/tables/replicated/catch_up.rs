@@ -48,6 +48,8 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
             })
         })?;
     }
+    // Writers have gone on if the session with the locks was lost, or if its node is no longer the home.
+    session.call("lock_writers", &[&home.id, &WriterLock::print(&locks)])?;
     admit()?;
     // A node that still considers this one down would not send it changes.
     for member in &active {

@@ -109,6 +109,11 @@ impl InitialCopy {
             wait_for_prepared(copy.table.rel)?;
         }
         self.send_changes(session)?;
+        // Writers have gone on if the session with the locks was lost, or if its node is no longer the home.
+        for node in fdw::session::nodes_in_transaction() {
+            fdw::session::for_node(node)?.query("SELECT 1", &[])?;
+        }
+        super::epoch::check_before_decision()?;
         // SAFETY: the snapshot is registered, and is not used again.
         unsafe { pg_sys::UnregisterSnapshot(self.snapshot) };
         Ok(begun)
