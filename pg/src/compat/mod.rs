@@ -279,3 +279,29 @@ pub unsafe fn pruning(
         }
     }
 }
+
+/// Whether the recheck of a concurrently updated row takes over the plan's state of run-time pruning. The plan then goes
+/// on pruning by the values of that row, and misses rows.
+pub const RECHECK_BREAKS_PRUNING: bool = cfg!(feature = "pg18");
+
+/// Takes run-time pruning by values of other rows out of a plan that may recheck rows, if [`RECHECK_BREAKS_PRUNING`].
+///
+/// # Safety
+/// `plan` is a fresh plan.
+pub unsafe fn avoid_pruning_after_recheck(plan: &mut pg_sys::PlannedStmt) {
+    use pg_sys::CmdType::{CMD_INSERT, CMD_SELECT};
+    let changes_rows = plan.hasModifyingCTE || !matches!(plan.commandType, CMD_SELECT | CMD_INSERT);
+    if changes_rows || !plan.rowMarks.is_null() {
+        #[cfg(feature = "pg18")]
+        // SAFETY: each entry of a valid plan has a list of lists, with one element for each partitioned table.
+        unsafe {
+            use crate::lists::cells;
+            let entries = cells::<pg_sys::PartitionPruneInfo>(plan.partPruneInfos);
+            let hierarchies = entries.flat_map(|it| cells::<pg_sys::List>((*it).prune_infos));
+            for table in hierarchies.flat_map(|it| cells::<pg_sys::PartitionedRelPruneInfo>(it)) {
+                (*table).exec_pruning_steps = std::ptr::null_mut();
+                (*table).execparamids = std::ptr::null_mut();
+            }
+        }
+    }
+}

@@ -94,6 +94,8 @@ unsafe extern "C-unwind" fn plan(
         };
         let readers = pg::callback(|| Ok(fdw::Readers::of(planning.query)));
         let row_locks = pg::callback(|| Ok(fdw::choose_row_locks(query, cursor_options)));
+        let may_prune_wrongly = compat::RECHECK_BREAKS_PRUNING
+            && pg::callback(|| Ok(database::in_cluster_database() && reads_sharded(query)?));
         let mut context = merge::context(planning.reason);
         if planning.merges {
             pg_sys::error_context_stack = &raw mut context;
@@ -103,6 +105,9 @@ unsafe extern "C-unwind" fn plan(
             pg_sys::error_context_stack = context.previous;
         }
         fdw::restore_row_locks(row_locks);
+        if may_prune_wrongly {
+            compat::avoid_pruning_after_recheck(&mut *planned);
+        }
         if planning.is_partitionwise {
             partitionwise::switch_back();
         }
