@@ -276,6 +276,10 @@ fn owns(catalog: pg_sys::Oid, object: pg_sys::Oid) -> bool {
     // SAFETY: the lookups take no pointers. From 16 on one function serves all catalogues.
     unsafe {
         let user = pg_sys::GetUserId();
+        // For a relation that was dropped meanwhile, this raises 42P01. The check below would raise XX000 on 18.
+        if cfg!(feature = "pg18") && catalog == pg_sys::RelationRelationId && !pg_sys::superuser() {
+            pg_sys::pg_class_aclcheck(object, user, pg_sys::ACL_SELECT as pg_sys::AclMode);
+        }
         #[cfg(feature = "pg15")]
         match catalog {
             pg_sys::TableSpaceRelationId => pg_sys::pg_tablespace_ownercheck(object, user),

@@ -316,7 +316,7 @@ fn check_share(share: Share) -> Result<(), Report> {
 /// not lead back to it.
 unsafe fn reads_sharded(query: *mut pg_sys::Query) -> Result<bool, Report> {
     let mut partitioned: Vec<pg_sys::Oid> = Vec::new();
-    // SAFETY: a valid query; the walker gets the vector back as its context.
+    // SAFETY: `query` is valid, and the cast follows the tag.
     unsafe {
         if (*query).commandType == pg_sys::CmdType::CMD_UTILITY {
             return Ok(false);
