@@ -178,7 +178,10 @@ fn jobs_lose_no_commit_and_evaluate_expressions_as_clients_do() -> anyhow::Resul
     ensure!(acknowledged > 0, "nothing was written meanwhile");
     assert_eq!(session.integer("SELECT count(*) FROM t WHERE id > 0")?, acknowledged);
 
-    session.run("CREATE INDEX CONCURRENTLY ON t (outer_part(id))")?;
+    // Later versions build every index with a search path that lacks the inner function.
+    if session.integer("SHOW server_version_num")? < 170000 {
+        session.run("CREATE INDEX CONCURRENTLY ON t (outer_part(id))")?;
+    }
     move_first_partition(&cluster, "t")?;
     assert_eq!(session.integer("SELECT count(*) FROM t")?, 2000 + acknowledged);
     Ok(())

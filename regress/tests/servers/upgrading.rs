@@ -236,10 +236,13 @@ fn upgrade_server(
     let name = |path: &Path| path.to_string_lossy().into_owned();
     // Its configuration is that of the old one.
     let initdb = ["--username=postgres", "--encoding=UTF8", "--locale=C.UTF-8", "--auth=trust"];
-    // By default 18 has what the earlier ones have not.
-    let help = Command::new(new.join("initdb")).arg("--help").output()?.stdout;
+    // Both servers must agree on checksums, which are the default since PostgreSQL 18.
     let without = "--no-data-checksums";
-    let without = String::from_utf8_lossy(&help).contains(without).then_some(without);
+    let has_checksums = |bindir: &Path| {
+        let help = Command::new(bindir.join("initdb")).arg("--help").output()?.stdout;
+        anyhow::Ok(String::from_utf8_lossy(&help).contains(without))
+    };
+    let without = (has_checksums(new)? && !has_checksums(old)?).then_some(without);
     let initdb = [&initdb[..], without.as_slice(), &["--no-sync", "--pgdata", &name(&next)]];
     run(&new.join("initdb"), cluster.dir(), &initdb.concat())?;
     for file in ["shardman-dev.conf", "pg_hba.conf"] {
