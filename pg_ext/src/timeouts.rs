@@ -167,10 +167,8 @@ pub const SWITCHOVER_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that catches up on replicated tables waits to connect to their home node, and for each step. Writers
 /// that take longer are awaited by the next attempt.
 pub const REPLICATED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node that has caught up waits for each other node to see it as active.
+/// How long another node may take to learn of an activation, or of its announcement.
 pub const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a node that has caught up checks whether another node sees it as active.
-pub const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the applier of a row log waits for a local transaction to commit its own decided entry.
 pub const ROW_LOG_LOCAL_COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often an applier reports its position to the metadata log while it makes progress.

@@ -101,6 +101,13 @@ pub enum MetadataCommand {
         /// What the node has applied; it must be everything.
         position: DdlPosition,
     },
+    /// Begins another epoch with the same active nodes, to announce an activation or to withdraw the announcement.
+    AdvanceEpoch {
+        /// Whether a node is to become active in the new epoch.
+        announces: bool,
+    },
+    /// A command that is refused in any other epoch than this one.
+    InEpoch(u64, Box<MetadataCommand>),
     /// The node is reached elsewhere from now on.
     SetAddress {
         /// The node concerned.
@@ -258,6 +265,9 @@ pub enum Refusal {
         /// The node concerned.
         id: NodeId,
     },
+    /// The epoch of `InEpoch` is over.
+    #[error("another node has changed its state, or a replicated table was written meanwhile")]
+    OtherEpoch,
     /// No value of the sequence is left.
     #[error("the sequence is at its end")]
     SequenceExhausted,

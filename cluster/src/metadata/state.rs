@@ -31,9 +31,12 @@ pub struct Metadata {
     pub(super) nodes: BTreeMap<NodeId, NodeRecord>,
     /// Ids below this one have been given; a removed node's id stays taken.
     pub(super) next_node_id: NodeId,
-    /// How often the set of active nodes has changed.
+    /// Grows with each change of the set of active nodes, and with `AdvanceEpoch`.
     #[serde(default)]
     pub(super) epoch: u64,
+    /// The last epoch that began with the announcement of an activation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    announced_epoch: Option<u64>,
     /// How far each sequence has been handed out.
     #[serde(default)]
     pub(super) sequences: BTreeMap<SequenceId, SequencePosition>,
@@ -74,6 +77,7 @@ impl Default for Metadata {
             nodes: BTreeMap::new(),
             next_node_id: NodeId(1),
             epoch: 0,
+            announced_epoch: None,
             sequences: BTreeMap::new(),
             incarnations: BTreeMap::new(),
             stopped: BTreeMap::new(),
@@ -119,9 +123,14 @@ impl Metadata {
         id < self.next_node_id && !self.nodes.contains_key(&id)
     }
 
-    /// Counts the changes of the set of active nodes. A writer to all of them uses it to say which set it means.
+    /// Grows with each change of the set of active nodes. A writer to all of them uses it to say which set it means.
     pub fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    /// Whether a node may become active in this epoch without copying any further write of replicated tables.
+    pub fn is_activation_announced(&self) -> bool {
+        self.announced_epoch == Some(self.epoch)
     }
 
     /// The last incarnation that a member has reported.
@@ -186,7 +195,8 @@ impl Metadata {
         outcome
     }
 
-    fn active_nodes(&self) -> Vec<NodeId> {
+    /// The ids of the active nodes, in ascending order.
+    pub fn active_nodes(&self) -> Vec<NodeId> {
         let active = self.nodes.values().filter(|member| member.state == NodeState::Active);
         active.map(|member| member.id).collect()
     }
@@ -216,6 +226,13 @@ impl Metadata {
             MetadataCommand::AdmitNode { node, token } => self.admit_node(node, token),
             MetadataCommand::MarkDown { node } => self.mark_down(node),
             MetadataCommand::ReturnNode { node, position } => self.return_node(node, position),
+            MetadataCommand::AdvanceEpoch { announces } => {
+                self.epoch += 1;
+                self.announced_epoch = announces.then_some(self.epoch);
+                Ok(Outcome::Applied)
+            }
+            MetadataCommand::InEpoch(epoch, _) if epoch != self.epoch => Err(Refusal::OtherEpoch),
+            MetadataCommand::InEpoch(_, command) => Ok(self.apply_command(*command)),
             MetadataCommand::SetAddress { node, connstr } => self.set_address(node, connstr),
             MetadataCommand::NoteStop { node, incarnation, written } => {
                 self.record_stop(node, incarnation, written)

@@ -100,9 +100,9 @@ impl MetadataCommand {
                 | JobKind::RelieveNode { .. } => LogVersion(2),
             },
             MetadataCommand::Job(_) => LogVersion(1),
-            MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_), .. } => {
-                LogVersion(3)
-            }
+            MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_), .. }
+            | MetadataCommand::AdvanceEpoch { .. }
+            | MetadataCommand::InEpoch(..) => LogVersion(3),
             MetadataCommand::AddWitness { .. }
             | MetadataCommand::SetAddress { .. }
             | MetadataCommand::NoteStop { .. }

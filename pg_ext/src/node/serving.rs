@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster::metadata::LogVersion;
+use cluster::metadata::{LogVersion, Metadata};
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::session::{is_standby, is_superuser};
@@ -59,6 +59,8 @@ pub struct ServingState {
     identities: AtomicU64,
     /// The [`LogVersion`] that all members have; 0 before this node knows.
     version: AtomicU32,
+    /// Twice the epoch of the metadata log, and one more while an activation is announced.
+    epoch: AtomicU64,
 }
 
 const NEVER: u64 = u64::MAX;
@@ -194,11 +196,19 @@ pub fn has_follower_in_sync() -> bool {
     serving_state().is_some_and(|state| state.has_follower_in_sync.load(Ordering::Acquire) != 0)
 }
 
-/// Records what the libraries of all members can do.
-pub fn note_version(version: LogVersion) {
+/// Records the version and the epoch of the metadata log, before the catalogue shows them.
+pub fn note_metadata(metadata: &Metadata) {
     if let Some(state) = serving_state() {
-        state.version.store(version.0, Ordering::Release);
+        state.version.store(metadata.version().0, Ordering::Release);
+        let epoch = 2 * metadata.epoch() + u64::from(metadata.is_activation_announced());
+        state.epoch.store(epoch, Ordering::Release);
     }
+}
+
+/// The latest epoch that this server knows, and whether an activation is announced in it.
+pub fn log_epoch() -> (u64, bool) {
+    let epoch = serving_state().map_or(0, |state| state.epoch.load(Ordering::Acquire));
+    (epoch / 2, epoch % 2 == 1)
 }
 
 /// Whether all members have this version: while a cluster is upgraded, an earlier one may be asked

@@ -1,7 +1,7 @@
 //! Which servers may join, and what a newcomer receives.
 
 use anyhow::ensure;
-use regress::{ORDINARY_ROLE, Shape, TestCluster};
+use regress::{Failpoint, ORDINARY_ROLE, Shape, TestCluster};
 
 use crate::one_node_data::warnings;
 use crate::operations::witness::plain_server;
@@ -561,5 +561,38 @@ fn a_returning_node_that_has_lost_its_writer_locks_misses_no_write() -> anyhow::
     returning.run("COMMIT PREPARED 'reader'")?;
     until(&returning, "count(*) >= 0 FROM r")?;
     assert_eq!(returning.integer("SELECT count(*) FROM r")?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_write_just_before_an_activation_prevents_it() -> anyhow::Result<()> {
+    let (cluster, server) = (TestCluster::up(3)?, plain_server()?);
+    let home = cluster.superuser(1)?;
+    home.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    let write_at = |activation: Failpoint, node: u16| {
+        let _paused = activation.reached()?;
+        home.run(END_WRITER_LOCKS)?;
+        cluster.superuser(node)?.run(&format!("INSERT INTO r VALUES ({node})"))
+    };
+
+    cluster.on_node("stop", 3)?;
+    until(&home, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    let activation = Failpoint::arm(&cluster, "activation")?;
+    cluster.on_node("start", 3)?;
+    write_at(activation, 2)?;
+    let returned = cluster.superuser(3)?;
+    until(&returned, "count(*) >= 0 FROM r")?;
+    assert_eq!(returned.integer("SELECT count(*) FROM r")?, 1);
+
+    let add = format!("SELECT shardman.add_node('{}')", server.superuser_connstr(1));
+    let activation = Failpoint::arm(&cluster, "activation")?;
+    std::thread::scope(|scope| {
+        let joining = scope.spawn(|| cluster.superuser(2)?.failure(&add));
+        write_at(activation, 1)?;
+        joining.join().expect("no panic")
+    })?;
+    assert_eq!(home.value("SELECT state FROM shardman.nodes WHERE id = 4")?, "joining");
+    home.run(&add)?;
+    assert_eq!(server.session(1)?.integer("SELECT count(*) FROM r")?, 2);
     Ok(())
 }

@@ -39,7 +39,7 @@ use crate::node::address::Address;
 use crate::node::credential::credential;
 use crate::node::description::describe_this_server;
 use crate::node::identity::{my_identity, my_identity_if_any};
-use crate::node::log_client::{self, propose, propose_any, refused};
+use crate::node::log_client::{self, propose_any, refused};
 use crate::node::role::set_credential;
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
@@ -69,10 +69,8 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
             })
             .map_err(|report| join_resume::with_restart_hint(report, record.id));
     }
-    let copying = copied?;
-    let held = copying.finish(&mut session)?;
-    propose(MetadataCommand::AdmitNode { node: record.id, token })?;
-    replicated::end_writing();
+    let held =
+        copied?.finish(&mut session, MetadataCommand::AdmitNode { node: record.id, token })?;
     others.push((record.name.clone(), session));
     wait_until_active_everywhere(record.id, &mut others)?;
     log!(

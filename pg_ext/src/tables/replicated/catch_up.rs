@@ -1,39 +1,47 @@
 //! Catch-up of a node that was down: before it becomes active, its copies are made equal to those of the home node,
 //! while writers wait there.
 
+use cluster::metadata::MetadataCommand;
 use cluster::replication::{Change, WriterLock};
 use cluster::row_log::RowLogId;
 use pg::Report;
 use pg::guc::with_settings;
 use pg::relation::{owner_name, owner_of, qualified_name};
 use pg::transaction::in_transaction;
-use pg::wait::WaitEvent;
-use pgrx::prelude::*;
 
 use super::apply::apply_own;
 use super::compare::{Rows, bytes_of, local_rows, read_rows};
 use super::initial_copy::act_as;
-use super::referrers;
+use super::{activation, referrers};
 use crate::catalog::{ActingAs, Member, ReplicatedTable, registry};
-use crate::node::worker;
+use crate::node::log_client::{confirmed_metadata, propose};
+use crate::node::serving;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change::cutover_record::record_cutover_here;
-use crate::timeouts::{ACTIVATION_POLL_INTERVAL, ACTIVATION_TIMEOUT, REPLICATED_CATCH_UP_TIMEOUT};
+use crate::timeouts::{ACTIVATION_TIMEOUT, REPLICATED_CATCH_UP_TIMEOUT};
 
 /// A copy to be brought up to date, and the name of its owner.
 pub type OwnedCopy = (ReplicatedTable, String);
 
-/// Brings the copies of this node, which is down, up to date, has it become
-/// active by `admit`, and lets writers go on when all others know.
-pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Result<(), Report> {
+/// Brings the copies of this node, which is down, up to date, proposes `command`, which makes it active, and lets
+/// writers go on when all others know. Does nothing if the home has changed meanwhile.
+pub fn catch_up(own: &Member, command: MetadataCommand) -> Result<(), Report> {
     let (copies, active) = in_transaction(|| copies_and_sources(None, own))?;
-    let Some(home) = active.first().filter(|_| !copies.is_empty()) else { return admit() };
+    let Some(home) = active.first().filter(|_| !copies.is_empty()) else {
+        serving::note_return();
+        return propose(command);
+    };
     let mut session =
         AutonomousConnection::to_member(home, REPLICATED_CATCH_UP_TIMEOUT)?.if_recognised(home)?;
     let locks: Vec<_> = copies.iter().map(|(table, _)| WriterLock::Table(table.table_id)).collect();
     session.ask("BEGIN ISOLATION LEVEL READ COMMITTED")?;
     session.call("lock_writers", &[&home.id, &WriterLock::print(&locks)])?;
+    // Another node may have returned while this one waited for the locks.
+    let metadata = confirmed_metadata()?;
+    if metadata.active_nodes().first() != Some(&home.id) {
+        return Ok(());
+    }
     for (table, owner) in &copies {
         act_as(&mut session, owner)?;
         // A prepared transaction may hold a row here until a failover that needs the writer locks is over.
@@ -48,12 +56,15 @@ pub fn catch_up(own: &Member, admit: impl FnOnce() -> Result<(), Report>) -> Res
             })
         })?;
     }
-    // Writers have gone on if the session with the locks was lost, or if its node is no longer the home.
-    session.call("lock_writers", &[&home.id, &WriterLock::print(&locks)])?;
-    admit()?;
-    // A node that still considers this one down would not send it changes.
+    let epoch = activation::activate(command, (home, metadata.epoch()), || {
+        serving::note_return();
+        session.call("lock_writers", &[&home.id, &WriterLock::print(&locks)]).map(drop)
+    })?;
+    // Writers would fail on a node that still considers this one down. An unreachable node has none.
     for member in &active {
-        wait_until_seen_active(own, member)?;
+        if let Ok(mut other) = AutonomousConnection::to_member(member, ACTIVATION_TIMEOUT) {
+            activation::wait_for_epoch(member, &mut other, epoch)?;
+        }
     }
     session.ask("COMMIT").map(drop)
 }
@@ -112,26 +123,4 @@ pub fn bring_up_to_date(
     }
     session.ask("CLOSE row_images")?;
     Ok(true)
-}
-
-fn wait_until_seen_active(own: &Member, member: &Member) -> Result<(), Report> {
-    let Ok(mut session) = AutonomousConnection::to_member(member, ACTIVATION_TIMEOUT) else {
-        // An unreachable node cannot write either, and learns the new state before it does.
-        return Ok(());
-    };
-    let begun = std::time::Instant::now();
-    let sql = "SELECT state FROM shardman.node WHERE id OPERATOR(pg_catalog.=) $1";
-    while begun.elapsed() < ACTIVATION_TIMEOUT {
-        let state = session.ask(RemoteQuery::new(sql, &[&own.id]))?.optional::<String>()?;
-        if state.is_some_and(|state| state == "active") {
-            return Ok(());
-        }
-        if !worker::wait(WaitEvent::CatalogUpdate, ACTIVATION_POLL_INTERVAL) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
-                "the server is shutting down",
-            ));
-        }
-    }
-    Ok(())
 }

@@ -1,6 +1,6 @@
 //! Detects changes of the set of active nodes during a transaction that writes replicated tables.
 //!
-//! The *epoch* counts the changes of that set. A writing transaction records it when its first writer lock is granted,
+//! The *epoch* grows with changes of that set. A writing transaction records it when its first writer lock is granted,
 //! and sends it with its changes. A node that knows a later epoch refuses its part, at the latest at PREPARE, and the
 //! coordinator checks again before it decides: a node that has become active meanwhile would miss the changes, since it
 //! waited for writers at a different home node.
@@ -26,10 +26,10 @@ pub fn begin_writing() -> Result<(), Report> {
     if first == now { Ok(()) } else { Err(changed()) }
 }
 
-/// Clears the epoch of a transaction that blocked writers only to change the set of active nodes itself. It writes
+/// Takes the epoch of a transaction that blocked writers only to change the set of active nodes itself. It writes
 /// nothing that a node could miss.
-pub fn end_writing() {
-    WRITING.with_current(|epoch| *epoch = None);
+pub fn end_writing() -> Option<u64> {
+    WRITING.with_current(Option::take)
 }
 
 /// The epoch to send with changes.
@@ -64,7 +64,7 @@ pub fn check_before_prepare() -> Result<(), Report> {
 fn check(epoch: Option<u64>) -> Result<(), Report> {
     let Some(epoch) = epoch else { return Ok(()) };
     syscache::accept_invalidations();
-    if registry()?.epoch() > epoch { Err(changed()) } else { Ok(()) }
+    if registry()?.epoch().max(serving::log_epoch().0) > epoch { Err(changed()) } else { Ok(()) }
 }
 
 fn changed() -> Report {

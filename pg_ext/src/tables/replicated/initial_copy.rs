@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use cluster::metadata::MetadataCommand;
 use cluster::rebalance::{CatchUpGoal, CaughtUp};
 use cluster::replication::Change;
 use pg::Report;
@@ -16,8 +17,10 @@ use pgrx::prelude::*;
 use super::compare::{copy_rows, hexadecimal};
 use super::key::Key;
 use super::lock::lock_table;
+use super::{activation, epoch};
 use crate::catalog::{ActingAs, ReplicatedTable, queries, registry};
 use crate::node::identity::my_identity;
+use crate::node::log_client::propose;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::node_session::EFFECTIVE_USER;
 use crate::rpc::query::RemoteQuery;
@@ -99,9 +102,13 @@ impl InitialCopy {
     }
 
     /// Brings all copies nearly up to date, then has writers wait until the
-    /// transaction ends, and does the rest. Returns when they began to wait.
+    /// transaction ends, does the rest and proposes `admission`. Returns when they began to wait.
     #[allow(unsafe_code)]
-    pub fn finish(mut self, session: &mut AutonomousConnection) -> Result<Instant, Report> {
+    pub fn finish(
+        mut self,
+        session: &mut AutonomousConnection,
+        admission: MetadataCommand,
+    ) -> Result<Instant, Report> {
         NewRowVersions(&mut self, session).catch_up(FEW_CHANGES)?;
         let begun = Instant::now();
         block_writers()?;
@@ -109,13 +116,20 @@ impl InitialCopy {
             wait_for_prepared(copy.table.rel)?;
         }
         self.send_changes(session)?;
-        // Writers have gone on if the session with the locks was lost, or if its node is no longer the home.
-        for node in fdw::session::nodes_in_transaction() {
-            fdw::session::for_node(node)?.query("SELECT 1", &[])?;
-        }
-        super::epoch::check_before_decision()?;
         // SAFETY: the snapshot is registered, and is not used again.
         unsafe { pg_sys::UnregisterSnapshot(self.snapshot) };
+        epoch::check_before_decision()?;
+        let registry = registry()?;
+        let home = registry.members().iter().find(|member| member.is_active);
+        let Some(locked) = home.zip(epoch::end_writing()) else {
+            return propose(admission).map(|()| begun);
+        };
+        activation::activate(admission, locked, || {
+            for node in fdw::session::nodes_in_transaction() {
+                fdw::session::for_node(node)?.query("SELECT 1", &[])?;
+            }
+            Ok(())
+        })?;
         Ok(begun)
     }
 

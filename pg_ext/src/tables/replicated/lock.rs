@@ -16,7 +16,7 @@ use pgrx::prelude::*;
 use super::lock_release::ReleasedLock;
 use super::partitions::root_of;
 use super::ship::needs_all_nodes;
-use super::{epoch, overlap, serving};
+use super::{activation, epoch, overlap, serving};
 use crate::catalog::registry;
 use crate::node::identity;
 use crate::rpc::node_session::is_called_by_node;
@@ -109,6 +109,7 @@ fn take_if(wanted: &[WriterLock], waits: bool) -> Result<bool, Report> {
         }
         // A node that joined during the wait is a member now.
         syscache::accept_invalidations();
+        activation::withdraw_announcement()?;
         if registry()?.epoch() == epoch {
             break;
         }

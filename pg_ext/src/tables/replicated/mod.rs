@@ -6,6 +6,7 @@
 //! same distributed transaction. There the changes are made row by row below
 //! the executor (`apply`): constraints hold, users' triggers do not fire again.
 
+mod activation;
 pub mod apply;
 mod by_content;
 mod catch_up;

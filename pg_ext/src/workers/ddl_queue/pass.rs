@@ -78,12 +78,10 @@ impl Queue {
         {
             in_transaction(recovery::forget_overruled_decisions)?;
             shard_map::compare(&own)?;
-            replicated::catch_up(&own, || {
-                serving::note_return();
-                let returned = propose(MetadataCommand::ReturnNode { node: me, position });
-                sequence::discard_all_blocks();
-                returned
-            })?;
+            let returned =
+                replicated::catch_up(&own, MetadataCommand::ReturnNode { node: me, position });
+            sequence::discard_all_blocks();
+            returned?;
         }
         Ok(true)
     }

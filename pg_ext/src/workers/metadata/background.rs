@@ -106,7 +106,7 @@ fn take_events(events: &Receiver<Event>, applier: &mut Applier) -> Result<(), St
     for event in events.try_iter() {
         match event {
             Event::Applied { index, metadata } => {
-                serving::note_version(metadata.version());
+                serving::note_metadata(&metadata);
                 outages::note(&metadata);
                 applier.enqueue(index, metadata);
             }
