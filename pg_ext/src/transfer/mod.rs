@@ -11,6 +11,7 @@ mod checks;
 mod executor;
 mod identity;
 mod input;
+mod publications;
 mod settings;
 mod slots;
 mod spool;
@@ -27,11 +28,9 @@ pub use identity::{
     create_lookup_index, ensure_replica_identity, has_generated, has_key, set_replica_identity,
 };
 pub use input::with_base_types;
+pub use publications::{drop_emptied_publications, drop_publication, has_publication};
 pub use settings::set_apply_settings;
-pub use slots::{
-    create_slot, drop_slot, flush_wal, has_publication, lock_leftovers,
-    wait_for_running_transactions,
-};
+pub use slots::{create_slot, drop_slot, flush_wal, lock_leftovers, wait_for_running_transactions};
 pub use spool::Spool;
 pub use table::make_like_parent;
 pub use throttle::Throttle;

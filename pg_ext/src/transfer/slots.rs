@@ -103,9 +103,3 @@ pub fn drop_slot(name: &str) -> Result<(), Report> {
          WHERE slot_name OPERATOR(pg_catalog.=) {literal}"
     ))
 }
-
-/// Whether a publication of this name exists. Assigns a transaction id.
-pub fn has_publication(name: &str) -> Result<bool, Report> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1::name)";
-    Ok(query::get_one(sql, &[name.into()])? == Some(true))
-}

@@ -20,6 +20,7 @@ use crate::node::worker::LastError;
 use crate::operations::job_kinds;
 use crate::operations::moves::leftovers;
 use crate::timeouts::JOB_SWEEP_INTERVAL;
+use crate::transfer::drop_emptied_publications;
 
 /// Removes the leftovers of jobs at intervals.
 #[derive(Default)]
@@ -60,6 +61,7 @@ impl Sweeper {
 
 fn sweep_copies(jobs: &Jobs) -> Result<(), Report> {
     let mut done = with_lock_timeout(leftovers::drop_orphaned_copies);
+    done = done.and(with_lock_timeout(drop_emptied_publications));
     for place in in_transaction(|| leftovers::left_over(jobs))? {
         done = done.and(with_lock_timeout(|| leftovers::clear(place, current_jobs)));
     }

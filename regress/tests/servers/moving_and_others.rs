@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, db_error, eventually, jobs};
 
+use crate::waiting::{pause_worker, until};
+
 const BOUND: Duration = Duration::from_secs(100);
 
 /// Two nodes; partition 0 of `item` is on node 1, partition 1 on node 2.
@@ -448,4 +450,44 @@ fn the_switch_of_a_table_with_ranges_waits_for_a_cascade() -> anyhow::Result<()>
     assert_eq!(admin.value(&format!("SELECT shardman.wait_cmd({job})"))?, "success");
     assert_eq!(session.integer("SELECT count(*) FROM t")?, 0);
     Ok(())
+}
+
+#[test]
+fn a_writer_survives_the_removal_of_a_publication_that_it_has_listed() -> anyhow::Result<()> {
+    let stage = Stage::set(&[])?;
+    let (admin, writer) = (&stage.admin, stage.cluster.session(1)?);
+    let launcher = pause_worker(admin, "job launcher")?;
+    admin.run(&admin.value(
+        "SELECT format('CREATE PUBLICATION shardman_move_%s_%s FOR TABLE shardman_data.%I', t.group_id, pnum, part_name)
+         FROM shardman.parts JOIN shardman.sharded_table AS t USING (rel) WHERE node_id = 1",
+    )?)?;
+    let pid = writer.value("SELECT pg_backend_pid()")?;
+    // PostgreSQL opens this catalog after it has listed the table's publications, and before it reads them.
+    admin.run("BEGIN; LOCK pg_publication_namespace")?;
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(move || writer.run("UPDATE item SET v = v"));
+        until(admin, &format!("pg_blocking_pids({pid}) <> '{{}}'"))?;
+        let paused = regress::PausedProcess::stop(&pid)?;
+        admin.run("ROLLBACK")?;
+        drop(launcher);
+        until(admin, "count(*) = 0 FROM pg_publication_rel")?;
+        drop(paused);
+        writing.join().expect("no panic")
+    })?;
+    until(admin, "count(*) = 0 FROM pg_publication")
+}
+
+#[test]
+fn a_table_without_a_key_loses_its_replica_identity_with_its_last_replica() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let admin = cluster.superuser(1)?;
+    admin.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2)")?;
+    admin.run("SELECT shardman.set_replevel('t', 1)")?;
+    until(&admin, "count(*) = 2 FROM shardman.cmd_log WHERE status = 'success'")?;
+    let full =
+        "FROM pg_class WHERE relnamespace = 'shardman_data'::regnamespace AND relreplident = 'f'";
+    assert_eq!(admin.integer(&format!("SELECT count(*) {full}"))?, 1);
+    admin.run("SELECT shardman.set_replevel('t', 0)")?;
+    until(&admin, &format!("count(*) = 0 {full}"))?;
+    until(&admin, "count(*) = 0 FROM shardman.leftovers()")
 }

@@ -14,7 +14,6 @@ use pgrx::prelude::*;
 
 use super::output;
 use super::reconciler::may_have_replicas;
-use crate::catalog::generated::run_generated;
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, Member, queries, registry};
 use crate::node::identity::my_identity;
@@ -25,7 +24,7 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{REPLICA_DRAIN_POLL_INTERVAL, REPLICA_DRAIN_TIMEOUT, STREAM_QUERY_TIMEOUT};
 use crate::transfer::{
-    create_slot, drop_slot, ensure_replica_identity, flush_wal, has_publication,
+    create_slot, drop_publication, drop_slot, ensure_replica_identity, flush_wal, has_publication,
 };
 
 /// What names of publications and slots for replicas begin with.
@@ -126,10 +125,10 @@ pub fn publish(name: &str) -> Result<(), Report> {
     if let Some(replica_node) = replica_node_of(name) {
         // Drop the publications of the replica node's earlier timelines, and one whose slot is lost. The replica node
         // drops the replicas whose partitions the new publication lacks.
-        run_generated(&format!(
-            "SELECT pg_catalog.format('DROP PUBLICATION %I', pubname) FROM pg_catalog.pg_publication
-             WHERE pg_catalog.starts_with(pubname::pg_catalog.text, '{PREFIX}{replica_node}_')"
-        ))?;
+        let sql = "SELECT pubname::text FROM pg_publication WHERE starts_with(pubname, $1)";
+        for old in query::select::<String>(sql, &[format!("{PREFIX}{replica_node}_").into()])? {
+            drop_publication(&old)?;
+        }
     }
     let (me, options) = (my_identity()?.node_id, compat::PUBLISHES_GENERATED);
     Ok(Spi::run(&format!(
@@ -207,10 +206,7 @@ fn read_streams(condition: &str) -> Result<Vec<(String, bool)>, Report> {
 pub fn close(name: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     drop_slot(name)?;
-    match has_publication(name)? {
-        true => Ok(Spi::run(&format!("DROP PUBLICATION {name}"))?),
-        false => Ok(()),
-    }
+    drop_publication(name)
 }
 
 /// Blocks the writers of a partition until the transaction ends. Returns a WAL position that separates the partition's

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster::jobs::{JobId, JobKind, Jobs};
 use cluster::rebalance::Relocation;
-use cluster::sharding::{LeafName, MOVING_SCHEMA};
+use cluster::sharding::{LEAF_SCHEMA, LeafName, MOVING_SCHEMA};
 use cluster::{PartitionNumber, TableId};
 use pg::{Report, query};
 use pgrx::prelude::*;
@@ -18,7 +18,7 @@ use crate::catalog::{ActingAs, queries, registry};
 /// A partition of a colocation group.
 pub type Place = (TableId, PartitionNumber);
 
-/// The partitions of which a row in `shardman.move`, a copy, a publication or a slot is left here.
+/// The partitions of which a row in `shardman.move`, a copy, a publication, a slot or a replica identity is left here.
 pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
     let names = queries::look_up_pinned::<Vec<String>>(
         "SELECT ARRAY(SELECT concat($1, group_id, '_', pnum) FROM shardman.move
@@ -29,10 +29,14 @@ pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
     )?;
     let mut places: BTreeSet<_> =
         names.iter().flatten().filter_map(|name| Relocation::place_of(name)).collect();
+    // A publication that is not ours may rely on the replica identity.
     let copies = queries::look_up_pinned::<Vec<String>>(
         "SELECT ARRAY(SELECT relname::text FROM pg_class WHERE relkind = ANY ('{r,p}')
-                        AND relnamespace = $1::regnamespace)",
-        &[MOVING_SCHEMA.into()],
+                        AND (relnamespace = $1::regnamespace
+                             OR relnamespace = $2::regnamespace AND relreplident = 'f' AND relname ~ '_[0-9]+$'
+                                AND oid NOT IN (SELECT prrelid FROM pg_publication_rel)
+                                AND NOT EXISTS (SELECT FROM pg_publication WHERE pubname !~ '^shardman_')))",
+        &[MOVING_SCHEMA.into(), LEAF_SCHEMA.into()],
     )?;
     let registry = registry()?;
     for leaf in copies.iter().flatten().filter_map(|name| LeafName::parse(name)) {

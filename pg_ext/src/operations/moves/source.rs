@@ -19,8 +19,8 @@ use crate::ha::replicas::replica_nodes_of;
 use crate::partitions::lookup::{Leaf, leaves, leaves_of};
 use crate::settings;
 use crate::transfer::{
-    create_slot, drop_slot, ensure_replica_identity, has_generated, has_publication,
-    lock_leftovers, set_replica_identity, wait_for_running_transactions,
+    create_slot, drop_publication, drop_slot, ensure_replica_identity, has_generated,
+    has_publication, lock_leftovers, set_replica_identity, wait_for_running_transactions,
 };
 
 /// Reports how far the move has come on the source.
@@ -172,7 +172,7 @@ pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
     let name = Relocation::name_of(place);
     lock_leftovers();
     drop_slot(&name)?;
-    Spi::run(&format!("DROP PUBLICATION IF EXISTS {name}"))?;
+    drop_publication(&name)?;
     for leaf in leaves_of(group, partition)? {
         let sql = "SELECT relreplident = 'f' FROM pg_class WHERE oid = $1";
         let is_full = query::get_one::<bool>(sql, &[leaf.oid.into()])?;
