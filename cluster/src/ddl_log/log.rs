@@ -75,11 +75,6 @@ impl DdlLog {
         self.current
     }
 
-    /// Whether `holder` is queued for the DDL lock.
-    pub fn is_queued(&self, holder: TokenHolder) -> bool {
-        self.line.contains(&holder)
-    }
-
     /// Backends that wait for the DDL lock, in order.
     pub fn line(&self) -> impl Iterator<Item = TokenHolder> + '_ {
         self.line.iter().copied()

@@ -125,9 +125,8 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::SystemIdentifier;
-    use crate::ddl_log::DdlCommand;
     use crate::jobs::JobCommand;
-    use crate::metadata::founded::founded;
+    use crate::metadata::founded::started;
     use crate::metadata::{LogVersion, MetadataCommand, Outcome, ReplicaCommand};
 
     const FAILED: NodeId = NodeId(1);
@@ -136,15 +135,11 @@ mod tests {
 
     /// Two active nodes; the second has replicas of the first in sync.
     fn cluster() -> Metadata {
-        let mut metadata = founded();
+        let mut metadata = started();
         let (name, connstr) = (String::new(), "host=two".into());
         let system_identifier = SystemIdentifier(2);
         metadata.apply(MetadataCommand::AddNode { name, connstr, system_identifier });
         metadata.apply(MetadataCommand::ActivateNode { node: TARGET });
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
-            node: FAILED,
-            incarnation: INCARNATION,
-        }));
         let in_sync = BTreeSet::from([TARGET]);
         metadata.apply(about_failed(ReplicaCommand::NoteSync {
             incarnation: INCARNATION,

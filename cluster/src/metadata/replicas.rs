@@ -123,21 +123,10 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ddl_log::DdlCommand;
     use crate::metadata::MetadataCommand;
-    use crate::metadata::founded::founded;
+    use crate::metadata::founded::started;
 
     const NODE: NodeId = NodeId(1);
-
-    /// A cluster whose first node is in its incarnation 10.
-    fn cluster() -> Metadata {
-        let mut metadata = founded();
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
-            node: NODE,
-            incarnation: Incarnation(10),
-        }));
-        metadata
-    }
 
     fn tell(metadata: &mut Metadata, command: ReplicaCommand) -> Outcome {
         metadata.apply(MetadataCommand::Replicas { node: NODE, command })
@@ -150,7 +139,7 @@ mod tests {
 
     #[test]
     fn partitions_go_on_from_replicas_that_were_in_sync_when_the_node_went_down() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         tell(&mut metadata, note(10, 2, &[2, 3]));
         assert_eq!(tell(&mut metadata, note(10, 1, &[])), Outcome::Applied, "it comes late");
         assert!(metadata.is_replaceable(NODE) && !metadata.needs_failover(NODE));
@@ -176,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_server_of_an_earlier_incarnation_says_nothing_of_its_replicas() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         let earlier = Outcome::Refused(Refusal::EarlierIncarnation { id: NODE });
         assert_eq!(tell(&mut metadata, note(9, 1, &[2])), earlier);
         assert!(!metadata.is_replaceable(NODE));
@@ -184,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_copy_of_a_data_directory_holds_no_replica_in_sync() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         tell(&mut metadata, note(10, 1, &[2, 3]));
         metadata.mark_replicas_out_of_sync(NodeId(2));
         let replicas = metadata.replica_nodes(NODE).expect("there are some");

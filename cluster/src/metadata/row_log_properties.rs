@@ -10,10 +10,9 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::command::MetadataCommand;
-use super::node::{NodeRecord, NodeState};
+use super::founded::founded;
 use super::state::Metadata;
-use crate::ids::{ClusterId, NodeId, SystemIdentifier, TableId, TokenId};
-use crate::log_limits::LogLimits;
+use crate::ids::{NodeId, SystemIdentifier, TableId, TokenId};
 use crate::row_log::*;
 use crate::txn::{Incarnation, TransactionName};
 
@@ -21,22 +20,10 @@ const LOG: RowLogId = RowLogId(1);
 const TABLE: TableId = TableId(5);
 
 fn metadata(nodes: u32) -> Metadata {
-    let mut metadata = Metadata::default();
-    let record = |id| NodeRecord {
-        id: NodeId(id),
-        name: format!("node{id}"),
-        connstr: format!("host=h{id}"),
-        system_identifier: SystemIdentifier(u64::from(id)),
-        state: NodeState::Active,
-    };
-    let cluster_id = ClusterId("c".into());
-    metadata.apply(MetadataCommand::CreateCluster {
-        cluster_id,
-        first: record(1),
-        limits: LogLimits::default(),
-    });
+    let mut metadata = founded();
     for id in 2..=nodes {
-        let NodeRecord { name, connstr, system_identifier, .. } = record(id);
+        let (name, connstr) = (String::new(), format!("host=h{id}"));
+        let system_identifier = SystemIdentifier(id.into());
         metadata.apply(MetadataCommand::AddNode { name, connstr, system_identifier });
         metadata.apply(MetadataCommand::ActivateNode { node: NodeId(id) });
     }

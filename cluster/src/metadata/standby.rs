@@ -170,22 +170,11 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ddl_log::DdlCommand;
-    use crate::metadata::founded::founded;
+    use crate::metadata::founded::started;
     use crate::metadata::{MetadataCommand, StandbyCommand};
     use crate::restored_server::{Claim, Lack};
 
     const NODE: NodeId = NodeId(1);
-
-    /// A cluster of one node, in its incarnation 10.
-    fn cluster() -> Metadata {
-        let mut metadata = founded();
-        metadata.apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation {
-            node: NODE,
-            incarnation: Incarnation(10),
-        }));
-        metadata
-    }
 
     fn tell(metadata: &mut Metadata, command: StandbyCommand) -> Outcome {
         metadata.apply(MetadataCommand::Standby { node: NODE, command })
@@ -206,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_standby_in_sync_takes_the_place_of_a_node_that_is_down() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
         let active = Refusal::NotInState { id: NODE, wanted: NodeState::Down };
@@ -229,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_standby_that_may_lack_something_does_not() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
         tell(&mut metadata, note(3, false));
@@ -241,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_standby_follows_the_server_that_had_the_place_when_it_was_in_sync() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
         metadata.apply(MetadataCommand::AcceptCopy { node: NODE, incarnation: Incarnation(30) });
@@ -256,7 +245,7 @@ mod tests {
 
     #[test]
     fn an_address_belongs_to_one_server() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         let taken = Outcome::Refused(Refusal::AddressTaken { id: NODE });
         assert_eq!(tell(&mut metadata, add("host=one")), taken);
         assert_eq!(tell(&mut metadata, add("host=two")), Outcome::Applied);
@@ -268,7 +257,7 @@ mod tests {
 
     #[test]
     fn other_copies_of_the_node_lack_what_they_lack() {
-        let mut metadata = cluster();
+        let mut metadata = started();
         tell(&mut metadata, add("host=two"));
         tell(&mut metadata, note(1, true));
         metadata.apply(MetadataCommand::MarkDown { node: NODE });

@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 
 use super::files::{read_if_present, write_whole};
 use super::identity::folder;
-use super::serving::serving_state;
+use super::serving;
 
 const FILE: &str = "lives";
 const DRAWN_FILE: &str = "drawn_life";
@@ -40,8 +40,7 @@ pub fn install() {
 
 /// The server's current incarnation: the one that began with its shared memory, or with a later promotion.
 pub fn current_incarnation() -> Incarnation {
-    let later = serving_state()
-        .map_or(0, |serving_state| serving_state.incarnation.load(Ordering::Acquire));
+    let later = serving::state().incarnation.load(Ordering::Acquire);
     Incarnation(if later == 0 { PRESENT.load(Ordering::Relaxed) } else { later })
 }
 
@@ -49,17 +48,15 @@ pub fn current_incarnation() -> Incarnation {
 /// start of the server that it replaces. Nothing has carried its number yet. A standby that the log has chosen gets the
 /// same incarnation again if it is restarted before it is the node.
 pub fn begin_after_promotion() -> io::Result<()> {
-    let Some(serving_state) =
-        serving_state().filter(|it| it.incarnation.load(Ordering::Acquire) == 0)
-    else {
+    if serving::state().incarnation.load(Ordering::Acquire) != 0 {
         return Ok(());
-    };
+    }
     let incarnation = match drawn_incarnation()? {
         Some(drawn) => drawn.0,
         None => next_incarnation(&read_incarnations()?),
     };
     record_incarnation(incarnation)?;
-    serving_state.incarnation.store(incarnation, Ordering::Release);
+    serving::state().incarnation.store(incarnation, Ordering::Release);
     Ok(())
 }
 

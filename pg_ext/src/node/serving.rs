@@ -2,6 +2,7 @@
 //! was decided before it was started, or while it was down, and it has not been
 //! cut off since.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,7 @@ use crate::timeouts::{
 };
 
 /// This node's serving state in shared memory; all zeroes at the server's start.
+#[derive(Default)]
 pub struct ServingState {
     /// A [`Serving`].
     serving: AtomicU32,
@@ -81,12 +83,11 @@ pub enum Serving {
 /// Waits before names are looked up, since a server that has just started may not know them yet. The wait can be
 /// canceled, and raises no error of its own: the statement may be valid anyway.
 pub fn wait_for_names() {
-    let Some(state) = serving_state() else { return };
     if serving() == Serving::Yes || !is_of_a_client() || is_standby() {
         return;
     }
     let now = clock::now().max(1);
-    let begun = match state.begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
+    let begun = match state().begun.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire) {
         Ok(_) => now,
         Err(begun) => begun,
     };
@@ -106,7 +107,7 @@ pub fn wait_for_names() {
 /// session; raises nothing and reads no catalogue.
 pub fn may_lack_names() -> bool {
     let is_cut_off = || {
-        let until = serving_state().map_or(NEVER, |it| it.lease_until.load(Ordering::Acquire));
+        let until = state().lease_until.load(Ordering::Acquire);
         until != 0 && !has_lease()
     };
     is_known_user_session() && !is_own_work() && (serving() != Serving::Yes || is_cut_off())
@@ -124,12 +125,12 @@ fn has_client() -> bool {
 
 /// A number for a request, from 1 on and unique in this incarnation of the server.
 pub fn next_request() -> u64 {
-    serving_state().map_or(0, |state| state.requests.fetch_add(1, Ordering::Relaxed)) + 1
+    state().requests.fetch_add(1, Ordering::Relaxed) + 1
 }
 
 /// What this node may do now.
 pub fn serving() -> Serving {
-    match serving_state().map_or(2, |state| state.serving.load(Ordering::Acquire)) {
+    match state().serving.load(Ordering::Acquire) {
         0 => Serving::Unconfirmed,
         1 => Serving::Behind,
         3 => Serving::CaughtUp,
@@ -156,75 +157,65 @@ pub fn serves_clients() -> bool {
 }
 
 fn is_known_member() -> bool {
-    serving_state().is_none_or(|it| it.member_as_of.load(Ordering::Acquire) > identities_had())
+    state().member_as_of.load(Ordering::Acquire) > identities_had()
 }
 
 /// Records that this server had an identity after [`identities_had`] returned `count`.
 pub fn note_member(count: u64) {
-    if let Some(state) = serving_state() {
-        state.member_as_of.fetch_max(count + 1, Ordering::AcqRel);
-    }
+    state().member_as_of.fetch_max(count + 1, Ordering::AcqRel);
 }
 
 fn is_joining() -> bool {
-    serving_state().is_some_and(|state| state.is_joining.load(Ordering::Acquire) != 0)
+    state().is_joining.load(Ordering::Acquire) != 0
 }
 
 /// Records whether the metadata log lists this node as joining. The DDL queue calls it.
 pub fn note_joining(is_joining: bool) {
-    if let Some(state) = serving_state() {
-        state.is_joining.store(is_joining.into(), Ordering::Release);
-    }
+    state().is_joining.store(is_joining.into(), Ordering::Release);
 }
 
 /// Records whether this node has a standby.
 pub fn note_standby(is_there: bool) {
-    if let Some(state) = serving_state() {
-        state.has_standby.store(is_there.into(), Ordering::Release);
-    }
+    state().has_standby.store(is_there.into(), Ordering::Release);
 }
 
 /// Records whether the log may call a follower of this node in sync.
 pub fn note_follower_in_sync(is_there: bool) {
-    if let Some(state) = serving_state() {
-        state.has_follower_in_sync.store(is_there.into(), Ordering::Release);
-    }
+    state().has_follower_in_sync.store(is_there.into(), Ordering::Release);
 }
 
 /// Whether the log may call a follower of this node in sync.
 pub fn has_follower_in_sync() -> bool {
-    serving_state().is_some_and(|state| state.has_follower_in_sync.load(Ordering::Acquire) != 0)
+    state().has_follower_in_sync.load(Ordering::Acquire) != 0
 }
 
 /// Records the version and the epoch of the metadata log, before the catalogue shows them.
 pub fn note_metadata(metadata: &Metadata) {
-    if let Some(state) = serving_state() {
-        state.version.store(metadata.version().0, Ordering::Release);
-        let epoch = 2 * metadata.epoch() + u64::from(metadata.is_activation_announced());
-        state.epoch.store(epoch, Ordering::Release);
-    }
+    state().version.store(metadata.version().0, Ordering::Release);
+    let epoch = 2 * metadata.epoch() + u64::from(metadata.is_activation_announced());
+    state().epoch.store(epoch, Ordering::Release);
 }
 
 /// The latest epoch that this server knows, and whether an activation is announced in it.
 pub fn log_epoch() -> (u64, bool) {
-    let epoch = serving_state().map_or(0, |state| state.epoch.load(Ordering::Acquire));
+    let epoch = state().epoch.load(Ordering::Acquire);
     (epoch / 2, epoch % 2 == 1)
 }
 
 /// Whether all members have this version: while a cluster is upgraded, an earlier one may be asked
 /// for what it does not know.
 pub fn all_have(version: LogVersion) -> bool {
-    serving_state().is_some_and(|it| it.version.load(Ordering::Acquire) >= version.0)
+    state().version.load(Ordering::Acquire) >= version.0
 }
 
 /// Whether this node has a standby.
 pub fn has_standby() -> bool {
-    serving_state().is_some_and(|state| state.has_standby.load(Ordering::Acquire) != 0)
+    state().has_standby.load(Ordering::Acquire) != 0
 }
 
 /// Whether clients are fenced because the log may soon promote this node's standby.
 pub fn is_cut_off() -> bool {
-    let until = serving_state().map_or(NEVER, |state| state.lease_until.load(Ordering::Acquire));
+    let until = state().lease_until.load(Ordering::Acquire);
     if !has_standby() || until == 0 || until == NEVER {
         return false;
     }
@@ -235,16 +226,14 @@ pub fn is_cut_off() -> bool {
 
 /// Records that this node is about to ask to be active again. The DDL queue calls it.
 pub fn note_return() {
-    if let Some(state) = serving_state() {
-        let until = clock::now() + LEASE_WAIT_TIMEOUT.as_millis() as u64;
-        state.returns_until.store(until, Ordering::Release);
-    }
+    let until = clock::now() + LEASE_WAIT_TIMEOUT.as_millis() as u64;
+    state().returns_until.store(until, Ordering::Release);
 }
 
 /// Waits, with a timeout, for the lease of a node that returns: other nodes list it as active a moment before it has
 /// one.
 pub fn wait_for_return() {
-    let until = serving_state().map_or(0, |it| it.returns_until.load(Ordering::Acquire));
+    let until = state().returns_until.load(Ordering::Acquire);
     while is_cut_off() && clock::now() < until {
         wait::pause(WaitEvent::Serving, SERVING_POLL_INTERVAL);
     }
@@ -252,22 +241,18 @@ pub fn wait_for_return() {
 
 /// Fences clients for `time`, during which another server may serve in this one's place.
 pub fn fence_clients(time: Duration) {
-    if let Some(state) = serving_state() {
-        let until = clock::now() + time.as_millis() as u64;
-        state.fenced_until.fetch_max(until, Ordering::AcqRel);
-    }
+    let until = clock::now() + time.as_millis() as u64;
+    state().fenced_until.fetch_max(until, Ordering::AcqRel);
 }
 
 /// Ends the fence of [`fence_clients`].
 pub fn unfence_clients() {
-    if let Some(state) = serving_state() {
-        state.fenced_until.store(0, Ordering::Release);
-    }
+    state().fenced_until.store(0, Ordering::Release);
 }
 
 /// Whether another server is about to be promoted in this one's place, or has been.
 pub fn has_stepped_down() -> bool {
-    serving_state().is_some_and(|it| clock::now() < it.fenced_until.load(Ordering::Acquire))
+    clock::now() < state().fenced_until.load(Ordering::Acquire)
 }
 
 /// Whether clients are fenced. Raises nothing.
@@ -280,13 +265,12 @@ fn has_lease() -> bool {
     if settings::lease_timeout().is_some_and(|lease| lease.is_zero()) {
         return true;
     }
-    serving_state().is_none_or(|state| clock::now() < state.lease_until.load(Ordering::Acquire))
+    clock::now() < state().lease_until.load(Ordering::Acquire)
 }
 
 /// Whether this node has just started or returned, and has not heard from a majority yet.
 fn is_new() -> bool {
-    let has_never_had_a_lease =
-        || serving_state().is_some_and(|state| state.lease_until.load(Ordering::Acquire) == 0);
+    let has_never_had_a_lease = || state().lease_until.load(Ordering::Acquire) == 0;
     match serving() {
         Serving::Unconfirmed | Serving::CaughtUp => true,
         Serving::Behind => false,
@@ -306,40 +290,33 @@ pub fn renew_lease(until: Option<Instant>) {
         let slept = suspended.saturating_sub(SUSPENDED.swap(suspended, Ordering::Relaxed));
         (now + left).saturating_sub(slept).max(1)
     });
-    if let Some(state) = serving_state() {
-        if state.lease_until.load(Ordering::Acquire) <= clock::now() {
-            state.lease_term.fetch_add(1, Ordering::AcqRel);
-        }
-        state.lease_until.store(end, Ordering::Release);
+    if state().lease_until.load(Ordering::Acquire) <= clock::now() {
+        state().lease_term.fetch_add(1, Ordering::AcqRel);
     }
+    state().lease_until.store(end, Ordering::Release);
 }
 
 /// A number that stays the same for as long as this node has a lease without interruption, so that
 /// the others cannot have gone on without it. `None` while it has no lease.
 pub fn lease_term() -> Option<u64> {
-    let state = serving_state().filter(|_| has_lease())?;
     let is_waived = settings::lease_timeout().is_some_and(|lease| lease.is_zero());
-    Some(if is_waived { 0 } else { state.lease_term.load(Ordering::Acquire) })
+    has_lease().then(|| if is_waived { 0 } else { state().lease_term.load(Ordering::Acquire) })
 }
 
 /// Sets what this node may do from now on. The DDL queue calls it.
 pub fn set(serving: Serving) {
-    if let Some(state) = serving_state() {
-        state.serving.store(serving as u32, Ordering::Release);
-    }
+    state().serving.store(serving as u32, Ordering::Release);
 }
 
 /// A number that grows when this server leaves its cluster or becomes a member of a restored one.
 /// Raises nothing.
 pub fn identities_had() -> u64 {
-    serving_state().map_or(0, |state| state.identities.load(Ordering::Acquire))
+    state().identities.load(Ordering::Acquire)
 }
 
 /// Records that this server has left or changed its cluster, which invalidates the identity that processes cache.
 pub fn note_new_identity() {
-    if let Some(state) = serving_state() {
-        state.identities.fetch_add(1, Ordering::AcqRel);
-    }
+    state().identities.fetch_add(1, Ordering::AcqRel);
     unfence_clients();
 }
 
@@ -540,15 +517,21 @@ pub fn wait_until_served() -> Result<(), Report> {
     .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
 }
 
-/// The shared memory behind [`serving_state`].
+/// The shared memory behind [`state`].
 #[allow(unsafe_code)]
 pub static SERVING_STATE: Shared<ServingState> =
     // SAFETY: the struct consists of atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman standing", || 1) };
 
-/// This node's serving state; `None` before the server has started up.
-pub fn serving_state() -> Option<&'static ServingState> {
-    SERVING_STATE.get()
+/// This node's serving state. A process without shared memory, as under `pg_upgrade`, has one of its own and serves.
+pub fn state() -> &'static ServingState {
+    static UNSHARED: LazyLock<ServingState> = LazyLock::new(|| ServingState {
+        serving: (Serving::Yes as u32).into(),
+        lease_until: NEVER.into(),
+        member_as_of: NEVER.into(),
+        ..ServingState::default()
+    });
+    SERVING_STATE.get().unwrap_or_else(|| &UNSHARED)
 }
 
 /// Refuses a kind of table that release 0.1.0 does not know, until the cluster is upgraded.
