@@ -57,8 +57,18 @@ pub fn with_settings<R>(
     done
 }
 
-/// Sets a configuration parameter until the current GUC nest level ends.
+/// Runs `work`, and undoes all that it has set, also with SET.
 #[allow(unsafe_code)]
+pub fn undoing_changes<R>(work: impl FnOnce() -> R) -> R {
+    // SAFETY: the level ends below, or with the transaction.
+    let level = unsafe { pg_sys::NewGUCNestLevel() };
+    let value = work();
+    // SAFETY: `level` is the nest level that this function has opened.
+    unsafe { pg_sys::AtEOXact_GUC(false, level) };
+    value
+}
+
+/// Sets a configuration parameter until the current GUC nest level ends.
 pub fn set_setting(name: &str, value: &str) -> Result<(), Report> {
     let (Ok(c_name), Ok(c_value)) = (CString::new(name), CString::new(value)) else {
         return Err(Report::new(
@@ -66,21 +76,17 @@ pub fn set_setting(name: &str, value: &str) -> Result<(), Report> {
             format!("invalid value for setting \"{name}\" in a command of another node"),
         ));
     };
-    // SAFETY: NUL-terminated strings; an invalid value raises ERROR, which the
-    // guard around us turns into a panic that unwinds.
-    unsafe {
-        pg_sys::set_config_option(
-            c_name.as_ptr(),
-            c_value.as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SAVE,
-            true,
-            0,
-            false,
-        );
-    }
+    set_saved(&c_name, &c_value);
     Ok(())
+}
+
+/// Like [`set_setting`] for C strings. Raises an error for an invalid value.
+#[allow(unsafe_code)]
+pub fn set_saved(name: &CStr, value: &CStr) {
+    let (name, value, action) = (name.as_ptr(), value.as_ptr(), pg_sys::GucAction::GUC_ACTION_SAVE);
+    let (context, source) = (pg_sys::GucContext::PGC_USERSET, pg_sys::GucSource::PGC_S_SESSION);
+    // SAFETY: both are C strings, which PostgreSQL copies.
+    unsafe { pg_sys::set_config_option(name, value, context, source, action, true, 0, false) };
 }
 
 /// The value of a setting; empty if there is no such setting.

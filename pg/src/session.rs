@@ -90,3 +90,17 @@ pub fn backend_type() -> pg_sys::BackendType::Type {
     // SAFETY: only this process's main thread writes the variable.
     unsafe { pg_sys::MyBackendType }
 }
+
+/// Whether the trigger of a foreign key runs the current query.
+#[allow(unsafe_code)]
+pub fn is_referential_query() -> bool {
+    // SAFETY: reads a variable of this backend.
+    unsafe { pg_sys::InNoForceRLSOperation() }
+}
+
+/// This server's data directory.
+#[allow(unsafe_code)]
+pub fn data_directory() -> std::path::PathBuf {
+    // SAFETY: DataDir is set before any library is loaded and never changed.
+    unsafe { crate::strings::text_of(pg_sys::DataDir) }.into()
+}

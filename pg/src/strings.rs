@@ -4,6 +4,7 @@
 
 use std::ffi::{CStr, CString, c_char};
 
+pub use cluster::sql_text::literal as quote_literal;
 use pgrx::pg_sys;
 
 /// A copy of a C string's bytes; empty for null.
@@ -37,16 +38,6 @@ pub fn quote_identifier(name: &[u8]) -> Vec<u8> {
     let name = CString::new(name).unwrap_or_default();
     // SAFETY: returns its argument or a palloc'd copy, copied here at once.
     unsafe { bytes_of(pg_sys::quote_identifier(name.as_ptr())) }
-}
-
-/// The string as an SQL literal.
-pub fn quote_literal(text: &str) -> String {
-    let doubled = text.replace('\'', "''");
-    if doubled.contains('\\') {
-        format!("E'{}'", doubled.replace('\\', "\\\\"))
-    } else {
-        format!("'{doubled}'")
-    }
 }
 
 /// An SQL literal of bytes in the database's encoding, whose multi-byte characters hold no ASCII bytes.

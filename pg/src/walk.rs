@@ -25,8 +25,10 @@ impl Step {
 }
 
 struct Walk<'a> {
-    visit: &'a mut dyn FnMut(*mut Node, NodeTag) -> Step,
-    enters_queries: bool,
+    visit: &'a mut dyn FnMut(*mut Node, NodeTag, u32) -> Step,
+    /// The `QTW_` flags for queries; `None` if they are not entered.
+    flags: Option<u32>,
+    depth: u32,
 }
 
 /// Visits the nodes of an expression, parents first, but not those within its sub-selects.
@@ -39,7 +41,9 @@ pub unsafe fn walk_expression(
     mut visit: impl FnMut(*mut Node, NodeTag) -> Step,
 ) -> bool {
     // SAFETY: `node` is null or valid.
-    unsafe { step(node, &mut Walk { visit: &mut visit, enters_queries: false }) }
+    unsafe {
+        step(node, &mut Walk { visit: &mut |it, tag, _| visit(it, tag), flags: None, depth: 0 })
+    }
 }
 
 /// Visits the nodes of a query or an expression, parents first, with those of all queries within it.
@@ -52,7 +56,21 @@ pub unsafe fn walk_tree(
     mut visit: impl FnMut(*mut Node, NodeTag) -> Step,
 ) -> bool {
     // SAFETY: `node` is null or valid.
-    unsafe { step(node, &mut Walk { visit: &mut visit, enters_queries: true }) }
+    unsafe { walk_levels(node, 0, |node, tag, _| visit(node, tag)) }
+}
+
+/// Like [`walk_tree`] with `QTW_` flags. `visit` also gets the number of queries that the walk has entered.
+///
+/// # Safety
+/// `node` is null or valid, and `visit` leaves it so.
+#[allow(unsafe_code)]
+pub unsafe fn walk_levels(
+    node: *mut Node,
+    flags: u32,
+    mut visit: impl FnMut(*mut Node, NodeTag, u32) -> Step,
+) -> bool {
+    // SAFETY: `node` is null or valid.
+    unsafe { step(node, &mut Walk { visit: &mut visit, flags: Some(flags), depth: 0 }) }
 }
 
 /// Visits a query and all queries within it, outer ones first.
@@ -81,15 +99,18 @@ unsafe fn step(node: *mut Node, walk: &mut Walk<'_>) -> bool {
     // SAFETY: `node` is null or valid, the cast follows its tag, and `walk` outlives the walk of its children.
     unsafe {
         let Some(tag) = node.as_ref().map(|node| node.type_) else { return false };
-        let (next, enters_queries) = ((walk.visit)(node, tag), walk.enters_queries);
-        let context = std::ptr::from_mut(walk).cast();
-        match next {
+        match (walk.visit)(node, tag, walk.depth) {
             Step::Found => true,
             Step::Skip => false,
-            Step::Enter if tag == NodeTag::T_Query => {
-                enters_queries && pg_sys::query_tree_walker(node.cast(), Some(walker), context, 0)
+            Step::Enter if tag == NodeTag::T_Query => walk.flags.is_some_and(|flags| {
+                let mut inner =
+                    Walk { visit: walk.visit, flags: walk.flags, depth: walk.depth + 1 };
+                let context = (&raw mut inner).cast();
+                pg_sys::query_tree_walker(node.cast(), Some(walker), context, flags as i32)
+            }),
+            Step::Enter => {
+                pg_sys::expression_tree_walker(node, Some(walker), (&raw mut *walk).cast())
             }
-            Step::Enter => pg_sys::expression_tree_walker(node, Some(walker), context),
         }
     }
 }

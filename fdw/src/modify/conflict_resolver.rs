@@ -255,12 +255,7 @@ pub unsafe fn resolve(
         if !row.is_null() {
             if !triggers.is_null() {
                 if (*triggers).trig_update_after_row {
-                    let none = std::ptr::null_mut();
-                    let (place, recheck) = (std::ptr::null_mut(), std::ptr::null_mut());
-                    let capture = std::ptr::null_mut();
-                    raw::ExecARUpdateTriggers(
-                        estate, info, none, none, place, old, row, recheck, capture, false,
-                    );
+                    transition::after_update(estate, info, (old, row), std::ptr::null_mut());
                 }
                 // PostgreSQL takes the row for one that was inserted.
                 (*triggers).trig_insert_after_row = false;

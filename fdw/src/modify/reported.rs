@@ -78,19 +78,7 @@ unsafe fn queue_after_triggers(estate: *mut EState, change: *const Change) {
                 raw::ExecARDeleteTriggers(estate, info, nowhere, old, nobody, false);
             }
             _ => {
-                let (source, destination) = (null_mut(), null_mut());
-                raw::ExecARUpdateTriggers(
-                    estate,
-                    info,
-                    source,
-                    destination,
-                    nowhere,
-                    old,
-                    new,
-                    none,
-                    nobody,
-                    false,
-                );
+                super::transition::after_update(estate, info, (old, new), nobody);
             }
         }
     }

@@ -107,18 +107,7 @@ pub unsafe fn collect(
             CmdType::CMD_DELETE if !old.is_null() => {
                 raw::ExecARDeleteTriggers(estate, plain, null_mut(), old, capture, false);
             }
-            CmdType::CMD_UPDATE => raw::ExecARUpdateTriggers(
-                estate,
-                plain,
-                null_mut(),
-                null_mut(),
-                null_mut(),
-                old,
-                new,
-                null_mut(),
-                capture,
-                false,
-            ),
+            CmdType::CMD_UPDATE => after_update(estate, plain, (old, new), capture),
             _ => {}
         }
         transition.hide();
@@ -145,18 +134,7 @@ pub unsafe fn collect_conflicting(
             let mut plain = *info;
             plain.ri_FdwRoutine = null_mut();
             plain.ri_TrigDesc = null_mut();
-            raw::ExecARUpdateTriggers(
-                estate,
-                &raw mut plain,
-                null_mut(),
-                null_mut(),
-                null_mut(),
-                old,
-                new,
-                null_mut(),
-                capture,
-                false,
-            );
+            after_update(estate, &raw mut plain, (old, new), capture);
         }
         if let Some(transition) = transition.as_mut() {
             transition.show();
@@ -258,5 +236,22 @@ unsafe extern "C-unwind" fn fetch_next(source: *mut PlanState) -> *mut TupleTabl
             Some(fetch) if !std::ptr::fn_addr_eq(fetch, fetch_next as Fetch) => fetch(source),
             _ => null_mut(),
         }
+    }
+}
+
+/// Queues the AFTER UPDATE triggers of a remote row, and captures it. A frame without destructors.
+///
+/// # Safety
+/// `estate`, `info` and `capture`, which may be null, belong to the running statement; the rows fit `info`.
+pub unsafe fn after_update(
+    estate: *mut pg_sys::EState,
+    info: *mut ResultRelInfo,
+    (old, new): (*mut pg_sys::HeapTupleData, *mut TupleTableSlot),
+    capture: *mut TransitionCaptureState,
+) {
+    let (none, tid, recheck) = (null_mut(), null_mut(), null_mut());
+    // SAFETY: the old row is given as a tuple, so PostgreSQL needs no position of it.
+    unsafe {
+        raw::ExecARUpdateTriggers(estate, info, none, none, tid, old, new, recheck, capture, false)
     }
 }

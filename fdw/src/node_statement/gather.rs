@@ -11,9 +11,9 @@
 use std::ptr::null_mut;
 
 use cluster::TableId;
-use pg::Error;
 use pg::compat::{Clause, Clauses};
 use pg::lists::{cells, entry_at};
+use pg::{Error, syscache};
 use pgrx::pg_sys::{self, CommonTableExpr, Node, Query, RangeTblEntry};
 
 use super::correlated::join_with_selects;
@@ -488,17 +488,7 @@ impl Moving<'_> {
     /// The table at a place, if it stays and its column has the type and the collation of another one.
     fn staying(&self, place: (usize, u32), number: i16, like: &KeyColumn) -> Option<&Read> {
         let table = self.staying.iter().find(|table| table.place == place)?;
-        let (mut kind, mut modifier, mut collation) = (pg_sys::InvalidOid, -1, pg_sys::InvalidOid);
-        // SAFETY: a guarded lookup of a column that a condition of the statement names.
-        unsafe {
-            pg_sys::get_atttypetypmodcoll(
-                table.relid,
-                number,
-                &mut kind,
-                &mut modifier,
-                &mut collation,
-            );
-        }
+        let (kind, _, collation) = syscache::column_typing(table.relid, number);
         (has_type(like, kind) && like.collation == collation).then_some(table)
     }
 

@@ -1,9 +1,8 @@
 //! Properties of a query that decide whether a rewrite may move it or send it to the nodes.
 
-use std::ffi::c_void;
-
 use pg::compat::{Clause, Clauses};
 use pg::lists::{cells, entry_at};
+use pg::walk::{Step, walk_levels};
 use pg::{Error, Report};
 use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
@@ -59,9 +58,8 @@ pub unsafe fn has_join_alias(query: *const Query) -> bool {
 /// `query` is valid.
 #[allow(unsafe_code)]
 pub unsafe fn refers_to_outer_query(query: *mut Query) -> bool {
-    let mut depth: u32 = 0;
-    // SAFETY: a valid query; the depth comes back as the context.
-    unsafe { refers_out(query.cast(), (&raw mut depth).cast()) }
+    // SAFETY: `query` is valid.
+    unsafe { refers_out(query.cast(), 0) }
 }
 
 /// Whether an expression refers to a query around the one that it stands in.
@@ -70,42 +68,28 @@ pub unsafe fn refers_to_outer_query(query: *mut Query) -> bool {
 /// `expression` is null or valid.
 #[allow(unsafe_code)]
 pub unsafe fn uses_outer_queries(expression: *mut Node) -> bool {
-    let mut depth: u32 = 1;
-    // SAFETY: the expression is valid, and the walker gets the depth back as its context.
-    unsafe { refers_out(expression, (&raw mut depth).cast()) }
+    // SAFETY: `expression` is null or valid.
+    unsafe { refers_out(expression, 1) }
 }
 
+/// Whether `node` refers to a query beyond the `around` innermost ones that enclose it.
 #[allow(unsafe_code)]
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn refers_out(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; `context` is the number of queries around the node.
+unsafe fn refers_out(node: *mut Node, around: u32) -> bool {
+    // SAFETY: `node` is null or valid, and the casts follow the tag.
     unsafe {
-        let depth: *mut u32 = context.cast();
-        match (*node).type_ {
-            NodeTag::T_Var => {
-                return ColumnRef::of(node).is_some_and(|it| it.levels_up() >= *depth);
-            }
-            NodeTag::T_Aggref if (*node.cast::<pg_sys::Aggref>()).agglevelsup >= *depth => {
-                return true;
-            }
-            NodeTag::T_RangeTblEntry => {
-                let entry: *mut RangeTblEntry = node.cast();
-                return (*entry).rtekind == RTEKind::RTE_CTE && (*entry).ctelevelsup >= *depth;
-            }
-            NodeTag::T_Query => {
-                *depth += 1;
-                let flags = pg_sys::QTW_EXAMINE_RTES_BEFORE as i32;
-                let found =
-                    pg_sys::query_tree_walker(node.cast(), Some(refers_out), context, flags);
-                *depth -= 1;
-                return found;
-            }
-            _ => {}
-        }
-        pg_sys::expression_tree_walker(node, Some(refers_out), context)
+        walk_levels(node, pg_sys::QTW_EXAMINE_RTES_BEFORE, |node, tag, depth| {
+            let (entry, depth) = (node.cast::<RangeTblEntry>(), around + depth);
+            Step::found_if(match tag {
+                NodeTag::T_Var => ColumnRef::of(node).is_some_and(|it| it.levels_up() >= depth),
+                NodeTag::T_Aggref => (*node.cast::<pg_sys::Aggref>()).agglevelsup >= depth,
+                NodeTag::T_RangeTblEntry => {
+                    let is_out =
+                        (*entry).rtekind == RTEKind::RTE_CTE && (*entry).ctelevelsup >= depth;
+                    return if is_out { Step::Found } else { Step::Skip };
+                }
+                _ => false,
+            })
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, entry_at, list_of};
 use pg::nodes;
 use pg::nodes::make_node;
-use pg::walk::{Step, walk_expression};
+use pg::walk::{Step, walk_expression, walk_levels};
 use pgrx::pg_sys::{self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind};
 
 use super::distinct::is_same_if_equal;
@@ -177,34 +177,26 @@ unsafe fn place_of_conditions(item: *mut Node, index: u32) -> Option<*mut *mut N
 /// # Safety
 /// `query` is the caller's own copy.
 pub unsafe fn normalize_conditions(query: *mut Query) {
-    // SAFETY: `query` is the caller's own copy; the walker needs no context.
-    unsafe { visit_conditions(query.cast(), null_mut()) };
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit_conditions(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tags; `context` is the query that the node is of.
+    let mut around: Vec<*mut Query> = Vec::new();
+    // SAFETY: `query` is the caller's own copy, and the casts follow the tags.
     unsafe {
-        let query: *mut Query = context.cast();
-        let place = match (*node).type_ {
-            NodeTag::T_Query => {
-                let visit = Some(visit_conditions as _);
-                return pg_sys::query_tree_walker(node.cast(), visit, node.cast(), 0);
+        walk_levels(query.cast(), 0, |node, tag, depth| {
+            around.truncate(depth as usize);
+            around.extend((tag == NodeTag::T_Query).then_some(node.cast()));
+            let place = match tag {
+                NodeTag::T_FromExpr => &raw mut (*node.cast::<pg_sys::FromExpr>()).quals,
+                NodeTag::T_JoinExpr => &raw mut (*node.cast::<pg_sys::JoinExpr>()).quals,
+                _ => return Step::Enter,
+            };
+            if let Some(&query) = around.last().filter(|_| !(*place).is_null()) {
+                // A join's alias hides the names of its tables, so their columns could not be printed.
+                if !has_join_alias(query) {
+                    *place = compat::without_joins(query, *place);
+                }
+                *place = pg_sys::canonicalize_qual((*place).cast(), false).cast();
             }
-            NodeTag::T_FromExpr => &raw mut (*node.cast::<pg_sys::FromExpr>()).quals,
-            NodeTag::T_JoinExpr => &raw mut (*node.cast::<pg_sys::JoinExpr>()).quals,
-            _ => return pg_sys::expression_tree_walker(node, Some(visit_conditions), context),
-        };
-        if !(*place).is_null() {
-            // A join's alias hides the names of its tables, so their columns could not be printed.
-            let condition =
-                if has_join_alias(query) { *place } else { compat::without_joins(query, *place) };
-            *place = pg_sys::canonicalize_qual(condition.cast(), false).cast();
-        }
-        pg_sys::expression_tree_walker(node, Some(visit_conditions), context)
+            Step::Enter
+        });
     }
 }
 

@@ -3,6 +3,7 @@
 
 use pg::functions::calls_any;
 use pg::lists::cells;
+use pg::syscache;
 use pgrx::pg_sys;
 
 use crate::cluster_map::{self, Reading};
@@ -10,12 +11,8 @@ use crate::types::is_builtin;
 
 /// Whether a function is neither PostgreSQL's nor the extension's.
 fn is_users(function: pg_sys::Oid) -> bool {
-    // SAFETY: catalogue lookups take any OID, and pgrx guards them against errors.
     !is_builtin(function)
-        && unsafe {
-            pg_sys::get_func_namespace(function)
-                != pg_sys::get_namespace_oid(c"shardman".as_ptr(), true)
-        }
+        && syscache::function_schema(function) != syscache::find_schema(c"shardman")
 }
 
 /// Whether a function is user-defined and volatile.

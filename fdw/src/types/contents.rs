@@ -48,8 +48,7 @@ pub fn find_inconsistent_hash(
     }
     let is_consistent = collation == pg_sys::InvalidOid
         || [pg_sys::TEXTOID, pg_sys::VARCHAROID].contains(&base)
-        // SAFETY: a guarded catalogue lookup of a collation that exists.
-        || unsafe { pg_sys::get_collation_isdeterministic(collation) };
+        || syscache::is_deterministic(collation);
     (!is_consistent).then_some(base)
 }
 

@@ -68,8 +68,7 @@ fn range(base: Oid, text: &[u8]) -> Result<Datum, Error> {
         return by_input_function(base, -1, text);
     }
     let [lower, upper] = items(text)[..] else { return Err(mismatch()) };
-    // SAFETY: the lookup takes any OID.
-    let subtype = unsafe { pg_sys::get_range_subtype(base) };
+    let subtype = syscache::range_subtype(base);
     let brackets = by_input_function(pg_sys::TEXTOID, -1, &[text[0], text[text.len() - 1]])?;
     let arguments = [
         (subtype, read_item(subtype, -1, lower)?),
@@ -82,8 +81,7 @@ fn range(base: Oid, text: &[u8]) -> Result<Datum, Error> {
 
 #[allow(unsafe_code)]
 fn multirange(base: Oid, text: &[u8]) -> Result<Datum, Error> {
-    // SAFETY: the lookup takes any OID.
-    let kind = unsafe { pg_sys::get_multirange_range(base) };
+    let kind = syscache::multirange_range(base);
     let bounds = items(text);
     let ranges = bounds.chunks_exact(2).map(|pair| range(kind, &pair.join(&b',')));
     let mut ranges = ranges.collect::<Result<Vec<_>, _>>()?;

@@ -21,25 +21,25 @@ impl TransmissionModes {
         // SAFETY: only this process's main thread writes the settings.
         unsafe {
             if pg_sys::DateStyle != pg_sys::USE_ISO_DATES as i32 {
-                set(c"datestyle", c"ISO");
+                pg::guc::set_saved(c"datestyle", c"ISO");
             }
             if pg_sys::IntervalStyle != pg_sys::INTSTYLE_POSTGRES as i32 {
-                set(c"intervalstyle", c"postgres");
+                pg::guc::set_saved(c"intervalstyle", c"postgres");
             }
             // All positive values print alike.
             if pg_sys::extra_float_digits < 1 {
-                set(c"extra_float_digits", c"3");
+                pg::guc::set_saved(c"extra_float_digits", c"3");
             }
             if !pg_sys::standard_conforming_strings {
-                set(c"standard_conforming_strings", c"on");
+                pg::guc::set_saved(c"standard_conforming_strings", c"on");
             }
             if pg_sys::quote_all_identifiers {
-                set(c"quote_all_identifiers", c"off");
+                pg::guc::set_saved(c"quote_all_identifiers", c"off");
             }
         }
         if let Some(path) = search_path {
             let path = CString::new(path).unwrap_or_default();
-            set(c"search_path", &path);
+            pg::guc::set_saved(c"search_path", &path);
         }
         TransmissionModes { nest_level }
     }
@@ -57,7 +57,7 @@ impl TransmissionModes {
                 !present.is_null() && CStr::from_ptr(present) == value.as_c_str()
             };
             if !is_in_force {
-                set(&name, &value);
+                pg::guc::set_saved(&name, &value);
             }
         }
         TransmissionModes { nest_level }
@@ -78,21 +78,5 @@ impl TransmissionModes {
     pub fn leave(self) {
         // SAFETY: the level is this value's own.
         unsafe { pg_sys::AtEOXact_GUC(true, self.nest_level) }
-    }
-}
-
-fn set(name: &CStr, value: &CStr) {
-    // SAFETY: strings are copied.
-    unsafe {
-        pg_sys::set_config_option(
-            name.as_ptr(),
-            value.as_ptr(),
-            pg_sys::GucContext::PGC_USERSET,
-            pg_sys::GucSource::PGC_S_SESSION,
-            pg_sys::GucAction::GUC_ACTION_SAVE,
-            true,
-            0,
-            false,
-        );
     }
 }

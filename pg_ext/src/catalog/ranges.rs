@@ -7,10 +7,10 @@ use cluster::TableId;
 use cluster::sharding::{Retention, SecondLevel, Subpart};
 use cluster::sql_text::literal;
 use fdw::TransmissionModes;
-use pg::Report;
 use pg::relation::printed_name;
 use pg::rows::Required;
 use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::database::is_upgraded;
@@ -232,13 +232,8 @@ impl RangeColumn {
                 )
                 .hint("Name a column of the table."));
             }
-            pg_sys::get_atttypetypmodcoll(
-                rel,
-                number,
-                &mut column.type_oid,
-                &mut column.typmod,
-                &mut column.collation,
-            );
+            (column.type_oid, column.typmod, column.collation) =
+                syscache::column_typing(rel, number);
             let wanted = pg_sys::TYPECACHE_CMP_PROC as i32;
             column.compare = (*pg_sys::lookup_type_cache(column.type_oid, wanted)).cmp_proc;
         }

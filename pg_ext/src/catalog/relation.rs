@@ -33,11 +33,8 @@ pub fn find_by_name(schema: &str, name: &str) -> Option<Oid> {
 
 #[allow(unsafe_code)]
 fn find_by_c_names(schema: &CStr, name: &CStr) -> Option<Oid> {
-    // SAFETY: both names are C strings. Without the schema, the second lookup finds nothing.
-    let rel = unsafe {
-        let namespace = pg_sys::get_namespace_oid(schema.as_ptr(), true);
-        pg_sys::get_relname_relid(name.as_ptr(), namespace)
-    };
+    // SAFETY: `name` is a C string. Without the schema, the lookup finds nothing.
+    let rel = unsafe { pg_sys::get_relname_relid(name.as_ptr(), syscache::find_schema(schema)) };
     (rel != pg_sys::InvalidOid).then_some(rel)
 }
 
@@ -92,9 +89,8 @@ pub fn is_leaf_namespace(namespace: pg_sys::Oid) -> bool {
 /// The type of a column; invalid if there is no such column.
 #[allow(unsafe_code)]
 pub fn column_type(rel: Oid, column: &str) -> Oid {
-    let name = CString::new(column).unwrap_or_default();
-    // SAFETY: `name` is a C string, and the lookups take any OID and column number.
-    unsafe { pg_sys::get_atttype(rel, pg_sys::get_attnum(rel, name.as_ptr())) }
+    // SAFETY: the lookup takes any OID and column number.
+    unsafe { pg_sys::get_atttype(rel, syscache::column_number(rel, column)) }
 }
 
 /// Invalidates a relation's cache entry after a direct write to the catalogues, and makes the write visible.

@@ -7,7 +7,6 @@ use pgrx::prelude::*;
 use x509_parser::pem::Pem;
 
 /// When this server's certificate expires, in seconds since 1970; null without TLS.
-#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn certificate_end() -> Option<i64> {
     if guc::value_of(c"ssl") != "on" {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use cluster::{Identity, SystemIdentifier};
-use pg::{Report, strings};
+use pg::{Report, session};
 use pgrx::prelude::*;
 
 use super::serving::{identities_had, note_member};
@@ -17,11 +17,8 @@ thread_local! {
 }
 
 /// The folder in the data directory that belongs to shardman.
-#[allow(unsafe_code)]
 pub fn folder() -> PathBuf {
-    // SAFETY: DataDir is set before any library is loaded and never changed.
-    let data_directory = unsafe { strings::text_of(pg_sys::DataDir) };
-    PathBuf::from(data_directory).join("shardman")
+    session::data_directory().join("shardman")
 }
 
 /// The system identifier of this data directory.

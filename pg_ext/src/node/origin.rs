@@ -9,6 +9,7 @@
 use std::io;
 
 use cluster::restored_server::WalPosition;
+use pg::session::data_directory;
 use pgrx::prelude::*;
 
 use super::files::{read_if_present, write_whole};
@@ -66,8 +67,4 @@ pub fn written() -> WalPosition {
 pub fn timeline() -> u32 {
     // SAFETY: the function takes no pointer, and only reads the WAL's state in shared memory.
     unsafe { pg_sys::GetWALInsertionTimeLine() }
-}
-
-fn data_directory() -> std::path::PathBuf {
-    folder().parent().map(Into::into).unwrap_or_default()
 }

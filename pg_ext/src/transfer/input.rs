@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 
-use pg::{Report, rows, transaction};
+use pg::{Report, rows, syscache, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::queries;
@@ -51,7 +51,9 @@ impl Input {
 /// chooses its input functions then. The table is locked, and no other transaction sees the change.
 pub fn with_base_types<R>(copy: pg_sys::Oid, work: impl FnOnce() -> R) -> Result<R, Report> {
     let domains = domains_of(copy)?;
-    domains.iter().try_for_each(|(column, domain)| set_type(copy, column, base_type(*domain)))?;
+    domains
+        .iter()
+        .try_for_each(|(column, domain)| set_type(copy, column, syscache::base_type(*domain)))?;
     let result = work();
     domains.iter().try_for_each(|(column, domain)| set_type(copy, column, *domain))?;
     Ok(result)
@@ -67,12 +69,6 @@ fn domains_of(table: pg_sys::Oid) -> Result<Vec<(String, pg_sys::Oid)>, Report> 
         &[table.into()],
     )?;
     rows::parse_all(&rows)
-}
-
-#[allow(unsafe_code)]
-fn base_type(domain: pg_sys::Oid) -> pg_sys::Oid {
-    // SAFETY: the lookup takes any OID; an unknown type raises an error.
-    unsafe { pg_sys::getBaseType(domain) }
 }
 
 fn set_type(table: pg_sys::Oid, column: &str, type_id: pg_sys::Oid) -> Result<(), Report> {

@@ -7,6 +7,7 @@ use cluster::TableId;
 use pg::lists::{cells, entry_at, int_list, list_of};
 use pg::nodes::{make_node, parameter, type_of};
 use pg::strings::{string_node, text_of};
+use pg::syscache;
 use pgrx::pg_sys::{self, Aggref, CmdType, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
 use super::estimate::Estimate;
@@ -58,8 +59,7 @@ fn same_on_all_nodes(column: &KeyColumn) -> Option<[pg_sys::Oid; 3]> {
     let collation = match column.collation {
         own if own == pg_sys::InvalidOid || is_builtin(own) => own,
         // All deterministic collations hash the bytes of a string.
-        // SAFETY: a guarded lookup of a collation that the statement uses.
-        own if unsafe { pg_sys::get_collation_isdeterministic(own) } => pg_sys::C_COLLATION_OID,
+        own if syscache::is_deterministic(own) => pg_sys::C_COLLATION_OID,
         _ => return None,
     };
     let are_builtin = is_builtin(column.family) && is_builtin(column.input_type);

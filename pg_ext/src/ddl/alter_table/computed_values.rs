@@ -18,7 +18,7 @@ use pg::lists::{cells, list_of};
 use pg::relation::{qualified_name, relation_of};
 use pg::strings::text_of;
 use pg::walk::{Step, replace_nodes, walk_expression};
-use pg::{Report, functions, length_checks, nodes};
+use pg::{Report, functions, length_checks, nodes, syscache};
 use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
@@ -232,8 +232,7 @@ unsafe fn analyse_using(
         let state = pg_sys::make_parsestate(null_mut());
         (*state).p_sourcetext = query;
         let value = if (*column).raw_default.is_null() {
-            let (mut old, mut modifier, mut collation) = (Oid::INVALID, -1, Oid::INVALID);
-            pg_sys::get_atttypetypmodcoll(rel, number, &mut old, &mut modifier, &mut collation);
+            let (old, modifier, collation) = syscache::column_typing(rel, number);
             pg_sys::makeVar(1, number, old, modifier, collation, 0).cast()
         } else {
             let lock = pg_sys::AccessShareLock as i32;

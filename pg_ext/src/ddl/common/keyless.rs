@@ -124,12 +124,9 @@ impl KeyColumn {
     /// `None` if the column cannot be hashed.
     #[allow(unsafe_code)]
     fn of(rel: pg_sys::Oid, number: i16) -> Option<Self> {
-        let (mut type_oid, mut typmod, mut collation) = (pg_sys::InvalidOid, 0, pg_sys::InvalidOid);
-        // SAFETY: catalogue lookups of a column that exists.
-        let class = unsafe {
-            pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
-            pg_sys::GetDefaultOpClass(type_oid, pg_sys::HASH_AM_OID)
-        };
+        let (type_oid, _, collation) = syscache::column_typing(rel, number);
+        // SAFETY: the lookup takes any OIDs.
+        let class = unsafe { pg_sys::GetDefaultOpClass(type_oid, pg_sys::HASH_AM_OID) };
         check_key_type("", type_oid).ok()?;
         (class != pg_sys::InvalidOid).then_some(KeyColumn { number, class, collation })
     }

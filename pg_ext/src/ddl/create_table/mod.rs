@@ -13,7 +13,7 @@ use cluster::{NodeId, TableId};
 use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::strings::text_of;
-use pg::{Report, compat};
+use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
 use super::alter_table::add_serial::is_serial;
@@ -317,20 +317,12 @@ impl Root {
 
 /// Type and collation of a distribution column that exists: PostgreSQL has
 /// just made it part of the partition key.
-#[allow(unsafe_code)]
 fn key_column(rel: pg_sys::Oid, column: &str) -> Result<(pg_sys::Oid, pg_sys::Oid), Report> {
-    let missing = || unknown_column(column);
-    let name = CString::new(column).map_err(|_| missing())?;
-    // SAFETY: `name` and the output variables outlive the lookups.
-    unsafe {
-        let number = pg_sys::get_attnum(rel, name.as_ptr());
-        if number == 0 {
-            return Err(missing());
-        }
-        let (mut type_oid, mut typmod, mut collation) = (pg_sys::InvalidOid, 0, pg_sys::InvalidOid);
-        pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
-        Ok((type_oid, collation))
-    }
+    let (type_oid, _, collation) = match syscache::column_number(rel, column) {
+        0 => return Err(unknown_column(column)),
+        number => syscache::column_typing(rel, number),
+    };
+    Ok((type_oid, collation))
 }
 
 fn unknown_column(column: &str) -> Report {

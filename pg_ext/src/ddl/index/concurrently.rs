@@ -112,15 +112,12 @@ pub unsafe fn before_drop(
 
 /// Refuses an index that belongs to a constraint, before there is a job.
 fn check_unconstrained(index: pg_sys::Oid) -> Result<(), Report> {
-    // SAFETY: the lookup takes any OID.
-    let constraint = unsafe { pg_sys::get_index_constraint(index) };
+    let constraint = syscache::constraint_of(index);
     if constraint == pg_sys::InvalidOid {
         return Ok(());
     }
-    // SAFETY: the lookups take any OID, and return a C string or null.
-    let (index, constraint) = unsafe {
-        (syscache::relation_name(index), text_of(pg_sys::get_constraint_name(constraint)))
-    };
+    let (index, constraint) =
+        (syscache::relation_name(index), syscache::constraint_name(constraint));
     let code = PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST;
     Err(Report::new(code, format!("cannot drop index {index} because a constraint requires it"))
         .hint(format!("You can drop constraint {constraint} instead.")))

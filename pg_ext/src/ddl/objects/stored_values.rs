@@ -10,7 +10,7 @@ use cluster::redistribution::job_of_schema;
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::strings::text_of;
-use pg::{Report, rows};
+use pg::{Report, rows, syscache};
 use pgrx::prelude::*;
 
 use super::changed::changed_object;
@@ -103,13 +103,9 @@ impl TypeChange {
     }
 
     /// The change by which a relation's row type gains or loses a field. Tables that the statement drops are left out.
-    #[allow(unsafe_code)]
     pub(super) fn of_fields(rel: pg_sys::Oid) -> Result<TypeChange, Report> {
-        // SAFETY: the lookups take any OID, and the name is a palloc'd string.
-        let (id, type_name) = unsafe {
-            let id = pg_sys::get_rel_type_id(rel);
-            (id, text_of(pg_sys::format_type_be(id)))
-        };
+        let id = syscache::row_type(rel);
+        let type_name = syscache::type_name(id);
         let (containing, mut tables) = types_with(id)?;
         tables.retain(|(table, _)| *table != rel && !is_permitted(*table));
         Ok(TypeChange { id, type_name, tables, containing, bounds: Bounds::Reshaped })

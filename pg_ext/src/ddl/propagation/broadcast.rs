@@ -7,11 +7,10 @@ use std::ptr::null_mut;
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
 use fdw::session;
-use pg::guc::set_setting;
 use pg::json::to_json;
 use pg::rows::TextRow;
 use pg::strings::text_of;
-use pg::{OrRaise, Report, rows, transaction};
+use pg::{OrRaise, Report, guc, rows, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -73,21 +72,16 @@ fn pass_on_read_only(node: NodeId) -> Result<(), Report> {
 
 /// Runs a statement that another node has broadcast: below the top level, so that nothing is
 /// trusted that the user could not do in a session of this node.
-#[allow(unsafe_code)]
 pub fn apply(
     statement: &str,
     settings: &[(String, String)],
     is_partial: bool,
 ) -> Result<(), Report> {
-    // SAFETY: this function leaves the nest level again, and so does an abort.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    settings.iter().try_for_each(|(name, value)| set_setting(name, value))?;
-    let broadcasting = Broadcasting::received(is_partial);
-    run_here(statement)?;
-    drop(broadcasting);
-    // SAFETY: `level` is the nest level that this function opened.
-    unsafe { pg_sys::AtEOXact_GUC(true, level) };
-    Ok(())
+    let settings: Vec<_> = settings.iter().map(|(name, value)| (&**name, &**value)).collect();
+    guc::with_settings(&settings, || {
+        let _broadcasting = Broadcasting::received(is_partial);
+        run_here(statement)
+    })
 }
 
 /// Runs a statement through SPI. Other errors are raised, so an error code means that no function may run it.

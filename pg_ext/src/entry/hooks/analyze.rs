@@ -139,7 +139,10 @@ unsafe fn refuse_writes(query: *mut pg_sys::Query) -> Result<(), Report> {
         if target > 0 {
             let entry = entry_at((*query).rtable, target);
             let table = table_behind(&*entry);
-            if is_off_limits(table) && !is_referential_action() && !settings::restoring() {
+            if is_off_limits(table)
+                && !pg::session::is_referential_query()
+                && !settings::restoring()
+            {
                 return Err(ddl::direct_change_error(table));
             }
         }
@@ -167,12 +170,4 @@ fn table_behind(entry: &pg_sys::RangeTblEntry) -> pg_sys::Oid {
         }
     }
     rel
-}
-
-/// Whether a foreign key's trigger runs the query, which may name leaves.
-fn is_referential_action() -> bool {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    // SAFETY: reads two backend variables.
-    unsafe { pg_sys::GetUserIdAndSecContext(&mut user, &mut context) };
-    context & pg_sys::SECURITY_NOFORCE_RLS as i32 != 0
 }

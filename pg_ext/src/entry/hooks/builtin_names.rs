@@ -5,13 +5,13 @@
 //! the sender's parser has chosen. PostgreSQL has no hook before parse analysis, so such a statement is analysed again.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use cluster::environment::SEARCH_PATH;
 use cluster::metadata::LogVersion;
 use fdw::{TransmissionModes, is_builtin, names_an_object};
 use pg::lists::cells;
+use pg::walk::{Step, walk_levels};
 use pgrx::pg_sys::{Node, NodeTag, ParseState, Query, RawStmt};
 use pgrx::prelude::*;
 
@@ -25,7 +25,7 @@ pub unsafe fn resolve_as_sent(first: *mut ParseState, query: *mut Query) {
     // SAFETY: `first` and `query` are from the analysis that has just ended; the parser returns a list of RawStmts.
     unsafe {
         // Release 0.2.0 leaves it to the user's path to find the operator of IS DISTINCT FROM and its like.
-        if !may_name_users_object(query.cast(), null_mut()) || !all_have(LogVersion(3)) {
+        if !may_name_users_object(query) || !all_have(LogVersion(3)) {
             return;
         }
         let source = (*first).p_sourcetext;
@@ -55,21 +55,13 @@ unsafe fn is_query(statement: *mut Node) -> bool {
     matches!(tag, T_SelectStmt | T_InsertStmt | T_UpdateStmt | T_DeleteStmt | T_MergeStmt)
 }
 
-/// A walker that spares the commonest statements the second analysis. Any node that it does not know counts.
-#[pg_guard]
-unsafe extern "C-unwind" fn may_name_users_object(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag.
+/// Spares the commonest statements the second analysis. Any node that it does not know counts.
+unsafe fn may_name_users_object(query: *mut Query) -> bool {
+    // SAFETY: `query` is valid, and the casts follow the tag.
     unsafe {
-        let is_plain = match (*node).type_ {
-            NodeTag::T_Query => {
-                let flags = pg_sys::QTW_EXAMINE_SORTGROUP as i32;
-                let walker = Some(may_name_users_object as _);
-                return pg_sys::query_tree_walker(node.cast(), walker, context, flags);
-            }
-            NodeTag::T_List
+        let is_plain = |node: *mut Node, tag| match tag {
+            NodeTag::T_Query
+            | NodeTag::T_List
             | NodeTag::T_TargetEntry
             | NodeTag::T_FromExpr
             | NodeTag::T_JoinExpr
@@ -93,6 +85,7 @@ unsafe extern "C-unwind" fn may_name_users_object(node: *mut Node, context: *mut
             }
             _ => false,
         };
-        !is_plain || pg_sys::expression_tree_walker(node, Some(may_name_users_object), context)
+        let visit = |node, tag, _| Step::found_if(!is_plain(node, tag));
+        walk_levels(query.cast(), pg_sys::QTW_EXAMINE_SORTGROUP, visit)
     }
 }

@@ -10,7 +10,6 @@ use std::ptr::null_mut;
 
 use fdw::router::{ColumnRef, Levels, hash_key, same_for_all_rows, under_relabelling};
 use pg::lists::{cells, entry_at, list_of};
-use pg::strings::text_of;
 use pg::{Report, syscache};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
@@ -117,12 +116,6 @@ fn has_ranges(table: &str) -> Report {
 }
 
 #[allow(unsafe_code)]
-fn operator_name(operator: Oid) -> String {
-    // SAFETY: a guarded lookup of an operator that the query uses.
-    unsafe { text_of(pg_sys::get_opname(operator)) }
-}
-
-#[allow(unsafe_code)]
 impl Operand {
     /// Whether this is an equality that holds wherever the comparison of a ctid counts, with a value that is the same
     /// for all rows or comes with the other ctid.
@@ -132,7 +125,7 @@ impl Operand {
         if self.table != ctid.table
             || own.iter().any(|it| matches!(it, Scope::Branch(_)))
             // Within one comparison of rows, the other fields decide between equal ctids.
-            || operator_name(self.operator) != "=" && self.scopes != ctid.scopes
+            || syscache::operator_name(self.operator) != "=" && self.scopes != ctid.scopes
         {
             return false;
         }
@@ -178,7 +171,7 @@ impl Comparisons {
         // SAFETY: the list holds expressions.
         unsafe {
             let is_bound_of_range = || {
-                ["<", "<=", ">", ">="].contains(&operator_name(operator).as_str())
+                ["<", "<=", ">", ">="].contains(&syscache::operator_name(operator).as_str())
                     && cells(operands).any(|it| same_for_all_rows(it))
             };
             let mut sides = cells::<Node>(operands);

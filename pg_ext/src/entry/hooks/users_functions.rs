@@ -7,8 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use pg::Report;
-use pg::strings::text_of;
+use pg::{Report, syscache};
 use pgrx::pg_catalog::pg_proc::PgProc;
 use pgrx::pg_sys::{FmgrHookEventType, Oid};
 use pgrx::prelude::*;
@@ -45,8 +44,7 @@ pub fn before_lookup(function: Oid) -> Result<(), Report> {
     if !is_reading_literal() || !may_use_rights(function) {
         return Ok(());
     }
-    // SAFETY: a guarded syscache lookup; a palloc'd name or null.
-    let name = unsafe { text_of(pg_sys::get_func_name(function)) };
+    let name = syscache::function_name(function);
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
         format!(

@@ -1,10 +1,10 @@
 //! The standby's side of a failover: it asks to replace its node's server, and promotes itself when the log agrees.
 
 use std::fs::File;
-use std::path::PathBuf;
 
 use cluster::NodeId;
 use pg::Report;
+use pg::session::data_directory;
 use pg::session::is_standby;
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 
 use super::receiver;
 use crate::catalog::{Member, forget_registry, is_installed, registry};
-use crate::node::identity::{folder, my_identity_if_any};
+use crate::node::identity::my_identity_if_any;
 use crate::node::{incarnation, worker};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
@@ -102,10 +102,6 @@ fn session(
 pub fn incarnation_file_error(error: std::io::Error) -> Report {
     Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not record this server's new incarnation")
         .detail(error.to_string())
-}
-
-fn data_directory() -> PathBuf {
-    folder().parent().map(Into::into).unwrap_or_default()
 }
 
 /// Requests the promotion of this server, as `pg_promote()` does.

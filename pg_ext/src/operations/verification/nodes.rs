@@ -10,7 +10,7 @@ use pg::json::to_json;
 use pg::relation::owner_of;
 use pg::transaction::in_subtransaction;
 use pg::wait::WaitEvent;
-use pg::{OrRaise, Report, locks, wait};
+use pg::{OrRaise, Report, guc, locks, wait};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -213,29 +213,28 @@ fn settle_here(rel: Oid) -> Result<(), Report> {
     in_doubt::wait_for_prepared(&replicated::with_partitions(rel)?)
 }
 
-#[allow(unsafe_code)]
 fn query_here(role: Role, statement: &str, is_one_instant: bool) -> Result<Vec<Row>, Report> {
-    // SAFETY: the level ends below, or with the transaction that an error aborts.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    let fixed =
-        environment::VALUES.iter().chain(environment::STATEMENTS).chain(environment::PLANNER);
-    for (name, value) in fixed.chain([&environment::SEARCH_PATH]).chain(&SETTINGS) {
-        set_setting(name, value)?;
-    }
-    // The query of a foreign key must not see half of a transaction. Others merely name a sharded
-    // table, and a snapshot for them would hold up commits for nothing.
-    set_setting("shardman.global_statement_snapshot", if is_one_instant { "on" } else { "off" })?;
-    let rows = match role {
-        Role::Caller => rows_here(statement),
-        Role::OwnerOf(table) => {
-            let owner = owner_of(rel_of(table)?);
-            let _restricted = ActingAs::restricted(owner);
-            let _without_policies = ActingAs::keeping_keys(owner);
-            rows_here(statement)
+    // The owner's functions may set something, too.
+    guc::undoing_changes(|| {
+        let fixed =
+            environment::VALUES.iter().chain(environment::STATEMENTS).chain(environment::PLANNER);
+        for (name, value) in fixed.chain([&environment::SEARCH_PATH]).chain(&SETTINGS) {
+            set_setting(name, value)?;
         }
-    };
-    // Undoes what the owner's functions have set, too.
-    // SAFETY: `level` is the one that was begun above.
-    unsafe { pg_sys::AtEOXact_GUC(false, level) };
-    rows
+        // The query of a foreign key must not see half of a transaction. Others merely name a sharded
+        // table, and a snapshot for them would hold up commits for nothing.
+        set_setting(
+            "shardman.global_statement_snapshot",
+            if is_one_instant { "on" } else { "off" },
+        )?;
+        match role {
+            Role::Caller => rows_here(statement),
+            Role::OwnerOf(table) => {
+                let owner = owner_of(rel_of(table)?);
+                let _restricted = ActingAs::restricted(owner);
+                let _without_policies = ActingAs::keeping_keys(owner);
+                rows_here(statement)
+            }
+        }
+    })
 }

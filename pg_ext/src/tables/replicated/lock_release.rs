@@ -54,10 +54,7 @@ impl ReleasedLock {
     pub unsafe fn begin(rel: pg_sys::Oid) -> Option<ReleasedLock> {
         // SAFETY: `rel` is locked, and the transaction has written nothing that needs the lock.
         unsafe {
-            let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-            pg_sys::GetUserIdAndSecContext(&mut user, &mut context);
-            let is_referential = context & pg_sys::SECURITY_NOFORCE_RLS as i32 != 0;
-            if pg_sys::GetCurrentTransactionNestLevel() > 1 || is_referential {
+            if pg_sys::GetCurrentTransactionNestLevel() > 1 || pg::session::is_referential_query() {
                 return None;
             }
             let before = describe(rel);

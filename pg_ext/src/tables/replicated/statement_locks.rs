@@ -304,8 +304,5 @@ pub unsafe fn before_truncate(statement: *mut pg_sys::TruncateStmt) -> Result<()
 /// Whether the trigger of a foreign key runs the current query. Such a query locks the referenced row on this node
 /// alone, since a deletion has to lock it here, too.
 pub fn is_referential_check() -> bool {
-    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
-    // SAFETY: reads two backend variables.
-    unsafe { pg_sys::GetUserIdAndSecContext(&mut user, &mut context) };
-    context & pg_sys::SECURITY_NOFORCE_RLS as i32 != 0
+    pg::session::is_referential_query()
 }

@@ -16,7 +16,7 @@ use std::ffi::c_void;
 use pg::functions::own_function;
 use pg::lists::cells;
 use pg::relation::is_temporary_relation;
-use pg::{OrRaise, Report, session};
+use pg::{OrRaise, Report, session, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, database, registry};
@@ -39,11 +39,9 @@ pub fn our_nextval() -> Option<pg_sys::Oid> {
     our_functions().map(|ours| ours.nextval)
 }
 
-#[allow(unsafe_code)]
 fn our_functions() -> Option<Functions> {
     if let Some(ours) = FUNCTIONS.get()
-        // SAFETY: a syscache lookup that finds nothing for a function that is gone.
-        && unsafe { pg_sys::get_func_namespace(ours.nextval) } != pg_sys::InvalidOid
+        && syscache::function_schema(ours.nextval) != pg_sys::InvalidOid
     {
         return Some(ours);
     }

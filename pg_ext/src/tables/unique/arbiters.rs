@@ -9,7 +9,6 @@
 //! A row that does not meet the conditions of constraints and policies goes on as it is, for PostgreSQL to refuse it.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 use std::rc::Rc;
 
@@ -17,6 +16,7 @@ use fdw::OwnColumn;
 use pg::Report;
 use pg::compat::attributes;
 use pg::lists::{cells, entry_at, list_of, oids};
+use pg::walk::{Step, walk_levels};
 use pgrx::PgRelation;
 use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetEntry};
 use pgrx::prelude::*;
@@ -243,7 +243,17 @@ unsafe fn wrap_source(query: *mut Query, value: *mut pg_sys::Expr) -> i32 {
             (*inner).rtable = list_of([entries.remove(place as usize - 1)]);
             pg_sys::ChangeVarNodes(inner.cast(), place, 1, 0);
         }
-        lower(inner.cast(), null_mut());
+        // The query is one level further down now, and must still find the CTEs above it.
+        walk_levels(inner.cast(), pg_sys::QTW_EXAMINE_RTES_BEFORE, |node, tag, depth| {
+            if tag != NodeTag::T_RangeTblEntry {
+                return Step::Enter;
+            }
+            let entry = &mut *node.cast::<RangeTblEntry>();
+            if entry.rtekind == pg_sys::RTEKind::RTE_CTE && entry.ctelevelsup + 1 >= depth {
+                entry.ctelevelsup += 1;
+            }
+            Step::Skip
+        });
         let mut entry = PgBox::<RangeTblEntry>::alloc_node(NodeTag::T_RangeTblEntry);
         entry.rtekind = pg_sys::RTEKind::RTE_SUBQUERY;
         entry.subquery = inner;
@@ -254,29 +264,6 @@ unsafe fn wrap_source(query: *mut Query, value: *mut pg_sys::Expr) -> i32 {
         source.rtindex = place;
         (*query).jointree = pg_sys::makeFromExpr(list_of([source.into_pg()]), null_mut());
         place
-    }
-}
-
-/// Has a query that is one level further down find the CTEs above it. The context is the number of queries that
-/// were entered.
-#[pg_guard]
-unsafe extern "C-unwind" fn lower(node: *mut Node, depth: *mut c_void) -> bool {
-    // SAFETY: null or a valid node; casts follow the tag.
-    unsafe {
-        match node.as_ref().map(|node| node.type_) {
-            None => false,
-            Some(NodeTag::T_Query) => {
-                for entry in cells::<RangeTblEntry>((*node.cast::<Query>()).rtable) {
-                    if (*entry).rtekind == pg_sys::RTEKind::RTE_CTE
-                        && (*entry).ctelevelsup as usize >= depth.addr()
-                    {
-                        (*entry).ctelevelsup += 1;
-                    }
-                }
-                pg_sys::query_tree_walker(node.cast(), Some(lower), depth.wrapping_byte_add(1), 0)
-            }
-            Some(_) => pg_sys::expression_tree_walker(node, Some(lower), depth),
-        }
     }
 }
 

@@ -124,11 +124,8 @@ impl KeyTrigger {
 }
 
 /// Whether the schema of the keys' tables is there: the extension makes it, from release 0.2.0 on.
-#[allow(unsafe_code)]
 pub fn has_schema() -> bool {
-    // SAFETY: a syscache lookup.
-    let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_unique".as_ptr(), true) };
-    schema != pg_sys::InvalidOid
+    syscache::find_schema(c"shardman_unique") != pg_sys::InvalidOid
 }
 
 /// Whether a sharded table has unique indexes without the distribution columns.
@@ -189,14 +186,9 @@ fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
 }
 
 /// A superuser writes the values of keys, and must not run the checks of a user's domain.
-#[allow(unsafe_code)]
 fn may_hold_domains(type_oid: Oid) -> bool {
-    // SAFETY: syscache lookups, which give no type for one of another kind.
-    let (kind, parts) = unsafe {
-        let parts =
-            [pg_sys::get_element_type, pg_sys::get_range_subtype, pg_sys::get_multirange_range];
-        (pg_sys::get_typtype(type_oid) as u8, parts.map(|part| part(type_oid)))
-    };
+    let parts = [syscache::element_type, syscache::range_subtype, syscache::multirange_range];
+    let (kind, parts) = (syscache::type_kind(type_oid), parts.map(|part| part(type_oid)));
     [pg_sys::TYPTYPE_DOMAIN, pg_sys::TYPTYPE_COMPOSITE].contains(&kind)
         || parts.into_iter().any(|part| part != pg_sys::InvalidOid && may_hold_domains(part))
 }

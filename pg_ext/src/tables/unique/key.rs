@@ -2,13 +2,12 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::ffi::CString;
 use std::rc::Rc;
 
 use pg::lists::cells;
 use pg::relation::{owner_of, qualified_name};
 use pg::strings::text_of;
-use pg::{Report, syscache};
+use pg::{Report, guc, syscache};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
@@ -175,30 +174,17 @@ fn is_initially_deferred(index: Oid) -> Result<bool, Report> {
 
 /// Runs functions of a table's owner, as PostgreSQL does for an index: with the owner's privileges, and what they set
 /// is undone.
-#[allow(unsafe_code)]
 pub fn as_owner<R>(rel: Oid, work: impl FnOnce() -> R) -> R {
     let _acting = ActingAs::restricted(owner_of(rel));
-    // SAFETY: the level ends below, or with the transaction.
-    let level = unsafe { pg_sys::NewGUCNestLevel() };
-    let value = work();
-    // SAFETY: `level` is the nest level that this function has opened.
-    unsafe { pg_sys::AtEOXact_GUC(false, level) };
-    value
+    guc::undoing_changes(work)
 }
 
-#[allow(unsafe_code)]
 fn distribution_columns(rel: Oid) -> Result<Vec<Column>, Report> {
     let registry = registry()?;
     let table = registry.table_of(rel).ok_or_else(|| damaged("The table is not sharded."))?;
     let column = |name: &String| {
-        let name = CString::new(name.as_str()).unwrap_or_default();
-        let (mut type_oid, mut typmod, mut collation) = Default::default();
-        // SAFETY: syscache lookups of a column that exists.
-        let number = unsafe {
-            let number = pg_sys::get_attnum(rel, name.as_ptr());
-            pg_sys::get_atttypetypmodcoll(rel, number, &mut type_oid, &mut typmod, &mut collation);
-            number
-        };
+        let number = syscache::column_number(rel, name);
+        let (type_oid, _, collation) = syscache::column_typing(rel, number);
         Column::new(number, type_oid, collation)
     };
     table.distribution_columns.iter().map(column).collect()
