@@ -76,6 +76,10 @@ pub(super) unsafe fn order_clause(
     for key in keys {
         // SAFETY: the keys are valid; guarded lookups, results are copied at once.
         unsafe {
+            // A constant of an arm of UNION ALL orders nothing, and `ORDER BY true` is an error.
+            if (*key.expression).type_ == NodeTag::T_Const {
+                continue;
+            }
             let kind = pg_sys::lookup_type_cache(
                 pg_sys::exprType(key.expression),
                 (pg_sys::TYPECACHE_LT_OPR | pg_sys::TYPECACHE_GT_OPR) as i32,

@@ -22,7 +22,7 @@ use super::column_ref::OwnColumn;
 use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
-use super::rows::select_from;
+use super::rows::{put_subquery, select_from};
 use crate::shippable::has_cast_function;
 use crate::types::{find_within, is_builtin};
 
@@ -117,16 +117,14 @@ pub unsafe fn put_apart(
         }
         let parameters = from_parameters(names, &columns, first);
         let outer: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
-        (*outer).rtekind = RTEKind::RTE_SUBQUERY;
-        (*outer).subquery = parameters;
         (*outer).alias = (*entry).alias;
+        put_subquery(outer, parameters);
         // All columns have names there, also in place of dropped ones.
         let names = cells::<pg_sys::TargetEntry>((*parameters).targetList);
         let names = names.fold(null_mut(), |list, output| {
             pg_sys::lappend(list, pg_sys::makeString((*output).resname).cast())
         });
         (*outer).eref = pg_sys::makeAlias((*(*entry).eref).aliasname, names);
-        (*outer).inFromCl = true;
         let cell = (*(*query).rtable).elements.add(index as usize - 1);
         (*cell).ptr_value = outer.cast();
         Some(source)

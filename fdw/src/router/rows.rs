@@ -193,7 +193,9 @@ pub unsafe fn put_subquery(entry: *mut pg_sys::RangeTblEntry, subquery: *mut pg_
         let read: *mut pg_sys::RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*read).rtekind = RTEKind::RTE_SUBQUERY;
         (*read).subquery = subquery;
-        (*read).alias = (*entry).alias;
+        // The outputs have the columns' aliases already, and a list of them would not count dropped columns.
+        let alias = (*entry).alias.as_ref();
+        (*read).alias = alias.map_or(null_mut(), |it| pg_sys::makeAlias(it.aliasname, null_mut()));
         (*read).eref = (*entry).eref;
         (*read).inFromCl = true;
         entry.copy_from(read, 1);

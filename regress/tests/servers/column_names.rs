@@ -107,3 +107,24 @@ fn a_merged_column_is_not_taken_for_one_with_a_generated_name() -> anyhow::Resul
     // Each statement goes through both nodes, since only one of them prints it.
     statements.iter().try_for_each(|it| twins.compare(&[it, it], look))
 }
+
+#[test]
+fn aliases_of_columns_leave_out_a_dropped_one() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    let columns = "(id int PRIMARY KEY, gone int, k int, v int)";
+    twins.create(&format!("CREATE TABLE t {columns}"), "distributed_by = 'id', num_parts = 4")?;
+    twins.create(&format!("CREATE TABLE r {columns}"), "replicated")?;
+    twins.compare(
+        &[
+            "ALTER TABLE t DROP gone; ALTER TABLE r DROP gone",
+            "INSERT INTO t SELECT n, n / 2, -n FROM generate_series(1, 9) AS n",
+            "INSERT INTO r SELECT n, n + 10, n + 20 FROM generate_series(7, 12) AS n",
+            "SELECT id, (SELECT count(*) FROM t AS b (x, y) WHERE b.y = t.id) FROM t ORDER BY 1",
+            "SELECT x, y, t.k FROM r AS b (x, y) LEFT JOIN t ON t.id = x ORDER BY 1",
+            "MERGE INTO t USING r AS b (x, y) ON t.id = x
+             WHEN MATCHED THEN UPDATE SET v = y WHEN NOT MATCHED THEN INSERT VALUES (x, y, b.v)",
+        ],
+        "TABLE t ORDER BY id",
+    )
+}
