@@ -72,8 +72,7 @@ pub fn flush_wal() -> Lsn {
     }
 }
 
-/// Serializes a move's driver and the sweep, which both drop the slot and the publication of a finished move. The lock
-/// is held until the transaction ends.
+/// Serializes the changes to the slot and the publication of a move that is over, until the transaction ends.
 #[allow(unsafe_code)]
 pub fn lock_leftovers() {
     let (class, mode) = (pg_sys::PublicationRelationId, pg_sys::ExclusiveLock as i32);

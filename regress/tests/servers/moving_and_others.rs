@@ -491,3 +491,25 @@ fn a_table_without_a_key_loses_its_replica_identity_with_its_last_replica() -> a
     until(&admin, &format!("count(*) = 0 {full}"))?;
     until(&admin, "count(*) = 0 FROM shardman.leftovers()")
 }
+
+#[test]
+fn a_table_that_loses_its_key_while_a_replica_is_built_can_be_updated() -> anyhow::Result<()> {
+    let stage = Stage::set(&[])?;
+    stage.session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 1);
+         INSERT INTO t VALUES (1, 1)",
+    )?;
+    let published = regress::Failpoint::arm(&stage.cluster, "move-CatchUp")?;
+    stage.admin.run("SELECT shardman.set_replevel('t', 1)")?;
+    let driver = published.reached()?;
+    stage.session.run("ALTER TABLE t DROP CONSTRAINT t_pkey")?;
+    stage.session.run("UPDATE t SET v = 2")?;
+    drop(driver);
+    until(&stage.admin, "count(*) = 1 FROM shardman.replicas WHERE in_sync")?;
+    let node = stage.admin.integer("SELECT node_id FROM shardman.replicas")?;
+    let name =
+        stage.admin.value("SELECT part_name FROM shardman.parts WHERE rel = 't'::regclass")?;
+    let replica = stage.cluster.superuser(u16::try_from(node)?)?;
+    assert_eq!(replica.integer(&format!("SELECT v FROM shardman_replica.{name}"))?, 2);
+    Ok(())
+}

@@ -8,6 +8,7 @@ use cluster::identifier::Qualified;
 use cluster::rebalance::{Lsn, Relocation};
 use cluster::sharding::{LeafName, MOVING_SCHEMA, REPLICA_SCHEMA};
 use cluster::{NodeId, PartitionNumber, TableId};
+use pg::query::{Access, Query};
 use pg::rows::{self, Required};
 use pg::{Report, query, syscache};
 use pgrx::datum::DatumWithOid;
@@ -19,6 +20,7 @@ use crate::catalog::relation::find_by_name;
 use crate::catalog::replica_levels::are_possible;
 use crate::catalog::{ActingAs, find_catalog, forget_registry, queries, registry};
 use crate::partitions::lookup::{Leaf, leaves, leaves_of};
+use crate::transfer::{has_publication, lock_leftovers};
 
 /// A replica on this node, which covers one partition of every table of a colocation group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,11 +170,21 @@ fn columns_of(replica: &Relocation) -> (i64, i32, i32) {
 /// Restarts the jobs that are building these replicas, by deleting their registrations.
 pub fn restart_builds(dropped: &DroppedReplicas) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    query::update(
+    let sql =
         "DELETE FROM shardman.move WHERE stays AND group_id = $1 AND ($2 IS NULL OR pnum = $2)
-           AND ($3 IS NULL OR destination = $3)",
-        &arguments(dropped),
-    )
+           AND ($3 IS NULL OR destination = $3) RETURNING pnum";
+    let partitions: Vec<i32> =
+        Query::Pinned(sql)
+            .run(Access::Write, &arguments(dropped), |rows| rows.typed().collect())?;
+    // A published table that loses its primary key could not be updated until the job notices.
+    for partition in partitions {
+        let name = Relocation::name_of((dropped.group, PartitionNumber(partition as u16)));
+        lock_leftovers();
+        if has_publication(&name)? {
+            Spi::run(&format!("ALTER PUBLICATION {name} SET (publish = '')"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Group, partition and node for a query.
