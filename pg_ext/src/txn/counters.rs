@@ -21,14 +21,9 @@ pub static COUNTERS: Shared<Counters> =
     // SAFETY: the fields are atomic integers, for which zero is valid.
     unsafe { Shared::zeroed(c"shardman counters", || 1) };
 
-/// This node's counters; `None` before the server has started up.
-pub fn counters() -> Option<&'static Counters> {
-    COUNTERS.get()
-}
-
 /// Counts a transaction that this node coordinated.
 pub fn note_end(how: Ended) {
-    if let Some(counters) = counters() {
+    if let Some(counters) = COUNTERS.get() {
         let counter = match how {
             Ended::OnePhase => &counters.one_phase,
             Ended::TwoPhase => &counters.two_phase,
@@ -40,14 +35,14 @@ pub fn note_end(how: Ended) {
 
 /// Counts a participant that recovery has finished.
 pub fn note_recovered() {
-    if let Some(counters) = counters() {
+    if let Some(counters) = COUNTERS.get() {
         counters.recovered.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// Counts a transaction that failed here to end a deadlock between nodes. Raises no error.
 pub fn note_deadlock() {
-    if let Some(counters) = counters() {
+    if let Some(counters) = COUNTERS.get() {
         counters.deadlocks.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -56,7 +51,7 @@ pub fn note_deadlock() {
 #[pg_extern(sql = false)]
 fn local_transaction_counters() -> pgrx::JsonB {
     let read = |counter: fn(&Counters) -> &AtomicU64| {
-        counters().map_or(0, |counters| counter(counters).load(Ordering::Relaxed))
+        COUNTERS.get().map_or(0, |counters| counter(counters).load(Ordering::Relaxed))
     };
     pgrx::JsonB(serde_json::json!({
         "one_phase": read(|c| &c.one_phase),

@@ -13,13 +13,13 @@ use cluster::metadata::LogVersion;
 use cluster::replication::Change;
 use pg::lists::cells;
 use pg::relation::printed_name;
+use pg::session::is_referential_query;
 use pg::{Report, compat};
 use pgrx::pg_sys::{CmdType, CommandId, ModifyTableState, Oid, PlanState, TupleTableSlot};
 use pgrx::prelude::*;
 
 use super::overlap;
 use super::ship::Outgoing;
-use super::statement_locks::is_referential_check;
 use crate::catalog::registry;
 use crate::node::serving;
 
@@ -163,7 +163,7 @@ unsafe fn watch(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: the cast follows the tag; such a node has one input, which has not run yet.
     unsafe {
         let top = (*statement).planstate;
-        if is_referential_check()
+        if is_referential_query()
             && matches!((*statement).operation, CmdType::CMD_UPDATE | CmdType::CMD_DELETE)
             && (*top).type_ == pg_sys::NodeTag::T_ModifyTableState
         {

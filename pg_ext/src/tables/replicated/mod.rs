@@ -50,7 +50,6 @@ pub use partitions::{
 pub use registration::{own_triggers, register, restore_triggers};
 pub use ship::{all_rows, changes, present_rows};
 pub use statement_locks::{
-    before_statement, before_truncate, concerns, is_referential_check, needs_writer_lock,
-    skip_locked_rows,
+    before_statement, before_truncate, concerns, needs_writer_lock, skip_locked_rows,
 };
 pub use unsent::{may_read_elsewhere, record_planning};

@@ -5,6 +5,7 @@ use std::cell::Cell;
 
 use cluster::replication::WriterLock;
 use pg::lists::{cells, entry_at};
+use pg::session::is_referential_query;
 use pg::{Report, compat, relation, syscache};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
@@ -126,7 +127,8 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
             cells::<pg_sys::PlanRowMark>((*planned).rowMarks)
                 .all(|mark| (*mark).markType >= pg_sys::RowMarkType::ROW_MARK_KEYSHARE)
         };
-        if (*planned).rowMarks.is_null() || is_referential_check() && shares_keys() {
+        // A foreign key's check locks the row on this node alone, since a deletion has to lock it here, too.
+        if (*planned).rowMarks.is_null() || is_referential_query() && shares_keys() {
             return Ok(());
         }
         lock_marked(statement)
@@ -299,10 +301,4 @@ pub unsafe fn before_truncate(statement: *mut pg_sys::TruncateStmt) -> Result<()
     // All transactions lock tables in this order.
     tables.sort_unstable();
     take(&tables.into_iter().map(WriterLock::Table).collect::<Vec<_>>())
-}
-
-/// Whether the trigger of a foreign key runs the current query. Such a query locks the referenced row on this node
-/// alone, since a deletion has to lock it here, too.
-pub fn is_referential_check() -> bool {
-    pg::session::is_referential_query()
 }

@@ -7,6 +7,7 @@ use std::ffi::CStr;
 use cluster::row_log::{RowLogId, RowLogPosition};
 use pg::lists::{cells, entry_at};
 use pg::relation::relation_of;
+use pg::session::is_referential_query;
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::{Report, transaction};
 use pgrx::prelude::*;
@@ -18,7 +19,7 @@ use crate::catalog::own_work::is_own_work;
 use crate::catalog::{ReplicatedTable, database, loaded_registry, registry};
 use crate::node::{identity, log_client};
 use crate::settings::{self, ConsistencyModel};
-use crate::tables::replicated::{is_applying, is_referential_check};
+use crate::tables::replicated::is_applying;
 use crate::timeouts::ROW_LOG_READ_TIMEOUT;
 use crate::txn::statement_snapshot::{self, renew_snapshot};
 
@@ -65,7 +66,7 @@ pub unsafe fn before_statement(statement: *mut pg_sys::QueryDesc) -> Result<(), 
         return Ok(());
     }
     // SAFETY: a statement that is about to start has its plan and its text.
-    if is_referential_check() && unsafe { is_of_foreign_key(statement) } {
+    if is_referential_query() && unsafe { is_of_foreign_key(statement) } {
         return Ok(());
     }
     if !registry()?.has_row_logs() {
