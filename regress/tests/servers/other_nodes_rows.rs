@@ -344,16 +344,3 @@ fn arrays_are_aggregated_whatever_the_oids_and_the_encoding() -> anyhow::Result<
     }
     Ok(())
 }
-
-#[test]
-fn a_union_is_sorted_by_a_boolean_constant_of_its_arms() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    let session = cluster.session(1)?;
-    session.run(
-        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 4);
-         INSERT INTO t SELECT generate_series(1, 900); ANALYZE t; SET shardman.enable_node_statements = off",
-    )?;
-    let first = "SELECT id, true FROM t UNION ALL SELECT -id, false FROM t ORDER BY 2, 1 LIMIT 1";
-    assert_eq!(session.integer(&format!("SELECT id FROM ({first}) AS first"))?, -900);
-    Ok(())
-}

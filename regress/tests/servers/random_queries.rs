@@ -83,3 +83,24 @@ fn more_generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> 
         start.elapsed() < bound
     })
 }
+
+#[test]
+fn a_union_of_foreign_tables_is_sorted_by_a_constant_of_its_arms() -> anyhow::Result<()> {
+    let servers = strangers()?;
+    let (front, behind) = (servers.superuser(1)?, servers.superuser(2)?);
+    behind.run("CREATE TABLE t AS SELECT n AS id, -n AS v FROM generate_series(1, 900) AS n")?;
+    front.run(&format!(
+        "CREATE EXTENSION shardman;
+         CREATE SERVER far FOREIGN DATA WRAPPER shardman_fdw OPTIONS (host '127.0.0.1', port '{}', dbname 'postgres');
+         CREATE USER MAPPING FOR CURRENT_USER SERVER far;
+         CREATE FOREIGN TABLE t (id int, v int) SERVER far; SET enable_sort = off",
+        servers.port(2)
+    ))?;
+    for (first, second) in [("1", "2"), ("false", "true")] {
+        let query = format!(
+            "SELECT id, v, {first} FROM t UNION ALL SELECT id, v, {second} FROM t ORDER BY 3, 2 LIMIT 2"
+        );
+        assert_eq!(front.rows(&query)?, behind.rows(&query)?, "{query}");
+    }
+    Ok(())
+}
