@@ -45,7 +45,8 @@ pub fn withdraw_announcement() -> Result<(), Report> {
         }
         Ok(!is_announced && registry()?.epoch() == epoch)
     };
-    if is_settled()? {
+    // A server that the cluster has not recognised knows no epoch, and is refused before it reaches another node.
+    if !serving::is_confirmed() || is_settled()? {
         return Ok(());
     }
     member_list::wait_for_catalogs(is_settled, "the current list of active nodes")
