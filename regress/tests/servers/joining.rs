@@ -5,7 +5,7 @@ use regress::{Failpoint, ORDINARY_ROLE, Shape, TestCluster};
 
 use crate::one_node_data::warnings;
 use crate::operations::witness::plain_server;
-use crate::waiting::until;
+use crate::waiting::{behind, until};
 
 fn standalone(config: &[&str]) -> anyhow::Result<TestCluster> {
     TestCluster::untouched(&Shape { nodes: 1, is_plain: true, config })
@@ -594,5 +594,19 @@ fn a_write_just_before_an_activation_prevents_it() -> anyhow::Result<()> {
     assert_eq!(home.value("SELECT state FROM shardman.nodes WHERE id = 4")?, "joining");
     home.run(&add)?;
     assert_eq!(server.session(1)?.integer("SELECT count(*) FROM r")?, 2);
+    Ok(())
+}
+
+#[test]
+fn a_key_changes_to_an_equal_value_during_a_join() -> anyhow::Result<()> {
+    let (cluster, server) = (TestCluster::up(1)?, plain_server()?);
+    let writer = cluster.session(1)?;
+    writer.run(
+        "CREATE TABLE r (id numeric PRIMARY KEY) WITH (replicated); INSERT INTO r VALUES (1.0)",
+    )?;
+    writer.run("BEGIN; UPDATE r SET id = 1.00")?;
+    let add = format!("SELECT shardman.add_node('{}')", server.superuser_connstr(1));
+    behind(&cluster.superuser(1)?, (&writer, "COMMIT"), (cluster.superuser(1)?, &add))?.1?;
+    assert_eq!(server.session(1)?.value("TABLE r")?, "1.00");
     Ok(())
 }

@@ -178,7 +178,8 @@ impl Copy {
             // SAFETY: `before` is registered, and the slot holds a row of the table.
             let is_changed = has_key && unsafe { pg_sys::XidInMVCCSnapshot(xmin_of(slot), before) };
             let is_new = is_changed || !is_old;
-            if is_new && has_key {
+            // A new key may equal an old one, as 1.00 equals 1.0, whose row is deleted below.
+            if is_changed && is_old {
                 gone.push(Change::Absent.code());
                 gone.extend_from_slice(key);
             }
