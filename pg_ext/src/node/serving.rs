@@ -386,7 +386,7 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
     let registry = registry()?;
     // A table with a log asks the majority itself, and may be read without one; it
     // needs no lease, but the schema.
-    let has_schema = serving() == Serving::Yes;
+    let has_schema = serving() == Serving::Yes && !(is_joining() && has_client());
     let is_managed = relations.into_iter().any(|rel| {
         registry.table_of(rel).is_some()
             || is_leaf_schema(rel)

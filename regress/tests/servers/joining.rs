@@ -524,6 +524,8 @@ fn a_join_that_has_lost_its_writer_locks_does_not_activate_the_node() -> anyhow:
     let (cluster, server) = (TestCluster::up(2)?, plain_server()?);
     let (home, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
     home.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    home.run("SELECT shardman.add_log('l')")?;
+    home.run("CREATE TABLE logged (id int PRIMARY KEY) WITH (replicated, log = 'l')")?;
     // The last round waits for this transaction.
     two.run("BEGIN; TABLE r; PREPARE TRANSACTION 'reader'")?;
     let add = format!("SELECT shardman.add_node('{}')", server.superuser_connstr(1));
@@ -535,6 +537,8 @@ fn a_join_that_has_lost_its_writer_locks_does_not_activate_the_node() -> anyhow:
         joining.join().expect("no panic")
     })?;
     assert_eq!(two.value("SELECT state FROM shardman.nodes WHERE id = 3")?, "joining");
+    let read = "SET shardman.consistency_model = optimistic; TABLE logged";
+    assert!(server.superuser(1)?.failure(read)?.message().contains("not finished joining"));
     home.run("INSERT INTO r VALUES (1)")?;
     two.run(&add)?;
     assert_eq!(server.session(1)?.integer("TABLE r")?, 1);
