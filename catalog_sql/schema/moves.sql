@@ -165,7 +165,13 @@ CREATE FUNCTION shardman.local_leftovers() RETURNS jsonb
         WITH live AS (
             SELECT 'shardman_move_' || m.group_id || '_' || m.pnum AS name, m.group_id, m.pnum
             FROM shardman.move AS m JOIN shardman.cmd_log AS j ON j.id = m.job_id
-            WHERE j.status IN ('waiting', 'in progress')),
+            WHERE j.status IN ('waiting', 'in progress')
+            UNION ALL
+            -- A job has no such row while it cleans up, or after a schema change has restarted it.
+            SELECT 'shardman_move_' || t.group_id || '_' || p.pnum, t.group_id, p.pnum
+            FROM shardman.sharded_table AS t JOIN shardman.placement AS p ON p.group_id = t.group_id
+                 JOIN shardman.cmd_log AS j ON j.cmd_opts[1] LIKE format('shard!_%s!_%%!_%s', t.table_id, p.pnum) ESCAPE '!'
+            WHERE j.cmd_type IN ('move', 'create_replica') AND j.status IN ('waiting', 'in progress')),
         found AS (
             SELECT 'replication slot' AS kind, slot_name::text AS name,
                    format('holds back %s of WAL', pg_size_pretty(pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn))) AS detail

@@ -1021,3 +1021,48 @@ CREATE OR REPLACE FUNCTION shardman.partition_options(relid regclass) RETURNS te
     $$;
 
 COMMENT ON FUNCTION shardman.undistribute_table(regclass) IS 'makes a sharded table, with its rows, an ordinary one of this node';
+
+CREATE OR REPLACE FUNCTION shardman.local_leftovers() RETURNS jsonb
+    LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS $$
+        WITH live AS (
+            SELECT 'shardman_move_' || m.group_id || '_' || m.pnum AS name, m.group_id, m.pnum
+            FROM shardman.move AS m JOIN shardman.cmd_log AS j ON j.id = m.job_id
+            WHERE j.status IN ('waiting', 'in progress')
+            UNION ALL
+            -- A job has no such row while it cleans up, or after a schema change has restarted it.
+            SELECT 'shardman_move_' || t.group_id || '_' || p.pnum, t.group_id, p.pnum
+            FROM shardman.sharded_table AS t JOIN shardman.placement AS p ON p.group_id = t.group_id
+                 JOIN shardman.cmd_log AS j ON j.cmd_opts[1] LIKE format('shard!_%s!_%%!_%s', t.table_id, p.pnum) ESCAPE '!'
+            WHERE j.cmd_type IN ('move', 'create_replica') AND j.status IN ('waiting', 'in progress')),
+        found AS (
+            SELECT 'replication slot' AS kind, slot_name::text AS name,
+                   format('holds back %s of WAL', pg_size_pretty(pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn))) AS detail
+            FROM pg_replication_slots
+            WHERE starts_with(slot_name, 'shardman_move_') AND slot_name NOT IN (SELECT name FROM live)
+            UNION ALL
+            SELECT 'publication', pubname::text, ''
+            FROM pg_publication
+            WHERE starts_with(pubname, 'shardman_move_') AND pubname NOT IN (SELECT name FROM live)
+            UNION ALL
+            SELECT 'table', format('shardman_moving.%I', c.relname),
+                   pg_size_pretty(greatest(pg_table_size(c.oid), (SELECT sum(pg_table_size(s.relid)) FROM pg_partition_tree(c.oid) AS s)))
+            FROM pg_class AS c
+            WHERE c.relnamespace = 'shardman_moving'::regnamespace AND c.relkind IN ('r', 'p')
+              AND NOT EXISTS (SELECT FROM live AS v JOIN shardman.sharded_table AS t ON t.group_id = v.group_id
+                              WHERE c.relname ~ ('^shard_' || t.table_id || '_.*_' || v.pnum || '$'))
+            UNION ALL
+            SELECT 'move', format('partition %s of group %s', m.pnum, m.group_id), format('of job %s', m.job_id)
+            FROM shardman.move AS m
+            WHERE (m.group_id, m.pnum) NOT IN (SELECT v.group_id, v.pnum FROM live AS v)
+            UNION ALL
+            SELECT 'replica identity', format('shardman_data.%I', c.relname), ''
+            FROM pg_class AS c
+            WHERE c.relnamespace = 'shardman_data'::regnamespace AND c.relreplident = 'f'
+              -- Changes of those with replicas are sent for good.
+              AND NOT EXISTS (SELECT FROM pg_publication_rel AS r JOIN pg_publication AS b ON b.oid = r.prpubid
+                              WHERE r.prrelid = c.oid AND starts_with(b.pubname, 'shardman_replica_'))
+              AND NOT EXISTS (SELECT FROM live AS v JOIN shardman.sharded_table AS t ON t.group_id = v.group_id
+                              WHERE c.relname ~ ('^shard_' || t.table_id || '_.*_' || v.pnum || '(_s[0-9]+)?$')))
+        SELECT coalesce(jsonb_agg(to_jsonb(f)), '[]') FROM found AS f
+    $$;

@@ -504,6 +504,11 @@ fn a_table_that_loses_its_key_while_a_replica_is_built_can_be_updated() -> anyho
     let driver = published.reached()?;
     stage.session.run("ALTER TABLE t DROP CONSTRAINT t_pkey")?;
     stage.session.run("UPDATE t SET v = 2")?;
+    assert_eq!(
+        stage.admin.integer("SELECT count(*) FROM shardman.leftovers()")?,
+        0,
+        "the job still runs"
+    );
     drop(driver);
     until(&stage.admin, "count(*) = 1 FROM shardman.replicas WHERE in_sync")?;
     let node = stage.admin.integer("SELECT node_id FROM shardman.replicas")?;
