@@ -211,9 +211,10 @@ fn changes_during_a_move_reach_the_right_range(
     session.run(
         "CREATE TABLE seen (n int, old bool, what text) WITH (distributed_by = 'n', num_parts = 1, partition_by = 'old',
              partition_bounds = '{{minvalue,true},{true,maxvalue}}');
-         INSERT INTO seen SELECT n, old, repeat('x', 100) FROM generate_series(1, 400) AS n, (VALUES (true), (false)) AS o(old)",
+         INSERT INTO seen SELECT n, old, repeat('x', 1000) FROM generate_series(1, 400) AS n, (VALUES (true), (false)) AS o(old)",
     )?;
-    set_rate("16kB")?;
+    // From PostgreSQL 16 on, COPY counts rows only when it writes its buffer of 64 kB, so there must be several.
+    set_rate("32kB")?;
     let part = "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts WHERE rel = 'seen'::regclass";
     let job = cluster.superuser(1)?.integer(part)?;
     regress::eventually("rows are copied", Duration::from_secs(60), || {
