@@ -9,6 +9,10 @@ use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, db_error, eventually, 
 use crate::waiting::{pause_worker, until};
 
 const BOUND: Duration = Duration::from_secs(100);
+/// Prints a statement that creates the publication of a move of the partition on node 1.
+const LEFT_PUBLICATION: &str =
+    "SELECT format('CREATE PUBLICATION shardman_move_%s_%s FOR TABLE shardman_data.%I', t.group_id, pnum, part_name)
+     FROM shardman.parts JOIN shardman.sharded_table AS t USING (rel) WHERE node_id = 1";
 
 /// Two nodes; partition 0 of `item` is on node 1, partition 1 on node 2.
 struct Stage {
@@ -457,10 +461,7 @@ fn a_writer_survives_the_removal_of_a_publication_that_it_has_listed() -> anyhow
     let stage = Stage::set(&[])?;
     let (admin, writer) = (&stage.admin, stage.cluster.session(1)?);
     let launcher = pause_worker(admin, "job launcher")?;
-    admin.run(&admin.value(
-        "SELECT format('CREATE PUBLICATION shardman_move_%s_%s FOR TABLE shardman_data.%I', t.group_id, pnum, part_name)
-         FROM shardman.parts JOIN shardman.sharded_table AS t USING (rel) WHERE node_id = 1",
-    )?)?;
+    admin.run(&admin.value(LEFT_PUBLICATION)?)?;
     let pid = writer.value("SELECT pg_backend_pid()")?;
     // PostgreSQL opens this catalog after it has listed the table's publications, and before it reads them.
     admin.run("BEGIN; LOCK pg_publication_namespace")?;
@@ -517,4 +518,20 @@ fn a_table_that_loses_its_key_while_a_replica_is_built_can_be_updated() -> anyho
     let replica = stage.cluster.superuser(u16::try_from(node)?)?;
     assert_eq!(replica.integer(&format!("SELECT v FROM shardman_replica.{name}"))?, 2);
     Ok(())
+}
+
+#[test]
+fn a_move_does_not_reuse_the_publication_of_a_restarted_build() -> anyhow::Result<()> {
+    let stage = Stage::set(&[])?;
+    let launcher = pause_worker(&stage.admin, "job launcher")?;
+    stage.admin.run(&format!("{} WITH (publish = '')", stage.admin.value(LEFT_PUBLICATION)?))?;
+    let copied = regress::Failpoint::arm(&stage.cluster, "move-CatchUp")?;
+    let job = stage.moves(i64::from(stage.node_of(0)? != 1))?;
+    drop(launcher);
+    let driver = copied.reached()?;
+    stage.session.run("UPDATE item SET v = 0")?;
+    drop(driver);
+    jobs::succeeded(&stage.cluster, job)?;
+    assert_eq!(stage.session.integer("SELECT max(v) FROM item")?, 0);
+    stage.check()
 }

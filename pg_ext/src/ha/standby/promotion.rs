@@ -4,8 +4,7 @@ use std::fs::File;
 
 use cluster::NodeId;
 use pg::Report;
-use pg::session::data_directory;
-use pg::session::is_standby;
+use pg::session::{data_directory, is_standby};
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
 use pgrx::prelude::*;

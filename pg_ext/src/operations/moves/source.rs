@@ -23,10 +23,17 @@ use crate::transfer::{
     has_publication, lock_leftovers, set_replica_identity, wait_for_running_transactions,
 };
 
-/// Reports how far the move has come on the source.
+/// Reports how far the move has come on the source. First drops the publication of a restarted replica build, with its
+/// slot: it publishes nothing, so a job that reused it would miss changes.
 pub fn observe(relocation: &Relocation) -> Result<ObservedSource, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let name = relocation.name();
+    let sql = "SELECT true FROM pg_publication WHERE pubname = $1::name AND NOT pubinsert";
+    if !query::select::<bool>(sql, &[name.as_str().into()])?.is_empty() {
+        lock_leftovers();
+        drop_slot(&name)?;
+        drop_publication(&name)?;
+    }
     Ok(ObservedSource { has_publication: has_publication(&name)?, has_slot: has_slot(&name)? })
 }
 
