@@ -1,6 +1,7 @@
 //! The table of callbacks.
 #![allow(unsafe_code)]
 
+use pg::nodes::make_node;
 use pgrx::pg_sys;
 
 use crate::{analyze, import, modify, scan};
@@ -10,9 +11,7 @@ use crate::{analyze, import, modify, scan};
 pub fn handler() -> *mut pg_sys::FdwRoutine {
     // SAFETY: zeroed memory of the node's size; every absent callback is null.
     unsafe {
-        let routine: *mut pg_sys::FdwRoutine =
-            pg_sys::palloc0(size_of::<pg_sys::FdwRoutine>()).cast();
-        (*routine).type_ = pg_sys::NodeTag::T_FdwRoutine;
+        let routine: *mut pg_sys::FdwRoutine = make_node(pg_sys::NodeTag::T_FdwRoutine);
 
         (*routine).GetForeignRelSize = Some(scan::get_rel_size);
         (*routine).GetForeignPaths = Some(scan::get_paths);

@@ -8,7 +8,7 @@ use std::ffi::c_void;
 
 use pg::compat;
 use pg::lists::cells;
-use pg::nodes::{parameter, read_as_base_type, type_of};
+use pg::nodes::{make_node, parameter, read_as_base_type, type_of};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::types::{Format, base_type, is_builtin, wire_format};
@@ -143,9 +143,7 @@ pub unsafe fn typed(parameter: *mut Node) -> *mut Node {
         if is_builtin(p.paramtype) {
             return parameter;
         }
-        let cast: *mut pg_sys::RelabelType =
-            pg_sys::palloc0(size_of::<pg_sys::RelabelType>()).cast();
-        (*cast).xpr.type_ = NodeTag::T_RelabelType;
+        let cast: *mut pg_sys::RelabelType = make_node(NodeTag::T_RelabelType);
         (*cast).arg = parameter.cast();
         (*cast).resulttype = p.paramtype;
         (*cast).resulttypmod = -1;

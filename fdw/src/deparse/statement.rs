@@ -5,6 +5,7 @@ use std::ptr::null_mut;
 
 use pg::length_checks::has_length_check;
 use pg::lists::{cells, entry_at};
+use pg::nodes::make_node;
 use pg::strings::bytes_of;
 use pg::walk::for_each_query;
 use pgrx::pg_sys::{
@@ -121,8 +122,7 @@ unsafe fn sorts_by_hidden_column(query: *const Query) -> bool {
 unsafe fn qualify(query: *mut Query) {
     // SAFETY: the caller's own copy; new nodes are allocated here.
     unsafe {
-        let entry: *mut RangeTblEntry = pg_sys::palloc0(size_of::<RangeTblEntry>()).cast();
-        (*entry).type_ = NodeTag::T_RangeTblEntry;
+        let entry: *mut RangeTblEntry = make_node(NodeTag::T_RangeTblEntry);
         (*entry).rtekind = RTEKind::RTE_RESULT;
         (*entry).eref = pg_sys::makeAlias(c"nothing".as_ptr(), null_mut());
         (*query).rtable = pg_sys::lappend((*query).rtable, entry.cast());

@@ -4,11 +4,11 @@
 //! those, where conditions that stay here have been checked before.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::lists::{cells, entry_at};
 use pg::nodes::{column_like, make_node};
+use pg::walk::replace_nodes;
 use pg::{compat, strings};
 use pgrx::pg_sys::{self, Aggref, List, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
 
@@ -83,8 +83,8 @@ impl Lift {
     /// # Safety
     /// `expression` is a valid expression or list of the query.
     pub unsafe fn lift<T>(&mut self, expression: *mut T) -> *mut T {
-        // SAFETY: `expression` is a valid expression or list of the query; `self` comes back as the context.
-        unsafe { lift(expression.cast(), (self as *mut Lift).cast()).cast() }
+        // SAFETY: `expression` is a valid expression or list of the query.
+        unsafe { replace_nodes(expression.cast(), |node, tag| self.replacement(node, tag)).cast() }
     }
 
     /// Whether a condition or value can be computed on the remote side.
@@ -202,69 +202,41 @@ impl Lift {
             Some(combined.cast())
         }
     }
-}
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn lift(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the Lift of the caller, of which no reference lives
-    // across the calls that lead back here.
-    unsafe {
-        let this: *mut Lift = context.cast();
-        let is_list = matches!(
-            (*node).type_,
-            NodeTag::T_List
-                | NodeTag::T_TargetEntry
-                | NodeTag::T_CaseWhen
-                | NodeTag::T_WindowClause
-        );
-        if is_list {
-            return compat::mutate_expression(node, lift, context);
+    /// What stands for a node in the query above the fragment; `None` if only its children are replaced.
+    unsafe fn replacement(&mut self, node: *mut Node, tag: NodeTag) -> Option<*mut Node> {
+        use NodeTag::*;
+        if matches!(tag, T_List | T_TargetEntry | T_CaseWhen | T_WindowClause) {
+            return None;
         }
-        if (*this).kind == Kind::Groups {
-            let known = (*this)
-                .outputs
-                .iter()
-                .any(|o| o.is_key && pg_sys::equal(o.wanted.cast(), node.cast()));
-            if known {
-                return (*this).column(node, node, true);
+        let is_grouped = self.kind == Kind::Groups;
+        // SAFETY: `node` is a valid expression of the query, and the cast follows its tag.
+        let replaced = unsafe {
+            let mut keys = self.outputs.iter().filter(|output| output.is_key);
+            if is_grouped && keys.any(|key| pg_sys::equal(key.wanted.cast(), node.cast())) {
+                return Some(self.column(node, node, true));
             }
-            if (*node).type_ == NodeTag::T_Aggref {
-                return (*this).aggregate(node.cast()).unwrap_or_else(|| {
-                    (*this).refusal = Some("an aggregate cannot be begun on several nodes");
-                    node
-                });
+            match OwnColumn::of(node) {
+                Some(OwnColumn { entry, number: 0 }) => {
+                    self.whole_row(node, entry).ok_or("it reads a row as a whole")
+                }
+                Some(column) if !column.is_ordinary() => Err("it reads a system column"),
+                // In a grouped query the column is functionally dependent on the grouping keys, so it can be one.
+                Some(_) => Ok(self.column(node, node, is_grouped)),
+                None if is_grouped && tag == T_Aggref => self
+                    .aggregate(node.cast())
+                    .ok_or("an aggregate cannot be begun on several nodes"),
+                None if !pg_sys::contain_vars_of_level(node, 0)
+                    && !pg_sys::contain_aggs_of_level(node, 0) =>
+                {
+                    Ok(pg_sys::copyObjectImpl(node.cast()).cast())
+                }
+                None if matches!(tag, T_SubLink | T_Query) => Err("a sub-select reads its rows"),
+                None => return None,
             }
-        }
-        let reads_rows = pg_sys::contain_vars_of_level(node, 0);
-        if !reads_rows && !pg_sys::contain_aggs_of_level(node, 0) {
-            return pg_sys::copyObjectImpl(node.cast()).cast();
-        }
-        match OwnColumn::of(node) {
-            Some(OwnColumn { entry, number: 0 }) => {
-                return (*this).whole_row(node, entry).unwrap_or_else(|| {
-                    (*this).refusal = Some("it reads a row as a whole");
-                    node
-                });
-            }
-            Some(column) if !column.is_ordinary() => {
-                (*this).refusal = Some("it reads a system column");
-                return node;
-            }
-            // In a grouped query the column is functionally dependent on the grouping keys, so it can be one.
-            Some(_) => {
-                let is_key = (*this).kind == Kind::Groups;
-                return (*this).column(node, node, is_key);
-            }
-            None if matches!((*node).type_, NodeTag::T_SubLink | NodeTag::T_Query) => {
-                (*this).refusal = Some("a sub-select reads its rows");
-                return node;
-            }
-            None => {}
-        }
-        compat::mutate_expression(node, lift, context)
+        };
+        self.refusal = replaced.err().or(self.refusal);
+        Some(replaced.unwrap_or(node))
     }
 }
 

@@ -1,7 +1,6 @@
 //! A table that is read first, and what is asked of it.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
 use std::ptr::null_mut;
 
 use pg::compat::{self, Clause, Clauses};
@@ -9,7 +8,7 @@ use pg::lists::{cells, entry_at, list_of};
 use pg::nodes;
 use pg::nodes::make_node;
 use pg::walk::{Step, walk_expression, walk_levels};
-use pgrx::pg_sys::{self, BoolExprType, JoinType, List, Node, NodeTag, Query, RTEKind};
+use pgrx::pg_sys::{self, BoolExprType, JoinType, Node, NodeTag, Query, RTEKind};
 
 use super::distinct::is_same_if_equal;
 use super::grouping::clause_for;
@@ -294,71 +293,34 @@ pub unsafe fn is_one_of(
     }
 }
 
-/// Collects the columns of an entry that a query reads; `None` if it takes a row as a whole.
-struct Used {
-    index: u32,
-    /// The range table of the entry's query.
-    rtable: *mut List,
-    /// The number of queries between that query and the current node.
-    depth: u32,
-    found: Option<Vec<i32>>,
-}
-
 /// The columns of the entry `index` that a query reads anywhere; `None` if it reads the whole row or a
 /// system column.
 ///
 /// # Safety
 /// `query` is valid.
 pub unsafe fn columns_read(query: *mut Query, index: u32) -> Option<Vec<i32>> {
-    // SAFETY: the query is valid, and the walker gets `used` back as its context.
+    let (mut columns, mut found) = (Vec::new(), Vec::new());
+    // SAFETY: the query is valid, and each of its columns names an entry of its range table.
     unsafe {
-        let mut used = Used { index, rtable: (*query).rtable, depth: 0, found: Some(Vec::new()) };
-        let flags = pg_sys::QTW_IGNORE_JOINALIASES as i32;
-        pg_sys::query_tree_walker(query, Some(visit_used), (&raw mut used).cast(), flags);
-        used.found
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn visit_used(node: *mut Node, context: *mut c_void) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    // SAFETY: casts follow the tag; `context` is the `Used` of `columns_read`.
-    unsafe {
-        let used: *mut Used = context.cast();
-        match (*node).type_ {
-            NodeTag::T_Var => {
-                let Some(column) = ColumnRef::of(node).and_then(|it| it.at((*used).depth)) else {
-                    return false;
-                };
-                let number = i32::from(column.number);
-                let entry = entry_at((*used).rtable, column.entry);
-                if (*entry).rtekind == RTEKind::RTE_JOIN && number > 0 {
-                    // A join's column is a column of one of its sides, or made of both.
-                    let depth = std::mem::take(&mut (*used).depth);
-                    visit_used(
-                        pg_sys::list_nth((*entry).joinaliasvars, number - 1).cast(),
-                        context,
-                    );
-                    (*used).depth = depth;
-                } else if (*entry).rtekind == RTEKind::RTE_JOIN {
-                    (*used).found = None;
-                } else if column.entry == (*used).index {
-                    match &mut (*used).found {
-                        Some(found) if number > 0 => found.push(number),
-                        _ => (*used).found = None,
-                    }
-                }
-                false
+        walk_levels(query.cast(), pg_sys::QTW_IGNORE_JOINALIASES, |node, tag, depth| {
+            if tag == NodeTag::T_Query && depth > 0 {
+                columns.extend(ColumnRef::all_in(node, 1));
+                return Step::Skip;
             }
-            NodeTag::T_Query => {
-                (*used).depth += 1;
-                let ended = pg_sys::query_tree_walker(node.cast(), Some(visit_used), context, 0);
-                (*used).depth -= 1;
-                ended
+            columns.extend(OwnColumn::of(node));
+            Step::Enter
+        });
+        while let Some(column) = columns.pop() {
+            let entry = entry_at((*query).rtable, column.entry);
+            let number = column.is_ordinary().then_some(i32::from(column.number));
+            if (*entry).rtekind == RTEKind::RTE_JOIN {
+                // A join's column is a column of one of its sides, or made of both.
+                let source = pg_sys::list_nth((*entry).joinaliasvars, number? - 1);
+                columns.extend(OwnColumn::all_in(source.cast()));
+            } else if column.entry == index {
+                found.push(number?);
             }
-            _ => pg_sys::expression_tree_walker(node, Some(visit_used), context),
         }
     }
+    Some(found)
 }

@@ -5,6 +5,7 @@ use std::ptr::null_mut;
 
 use pg::compat::{Clause, Clauses};
 use pg::nodes::depends_on_rows;
+use pg::nodes::make_node;
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::rescans::plan_writes;
@@ -139,9 +140,7 @@ unsafe fn capped(node: *mut pg_sys::Node) -> Option<*mut pg_sys::Node> {
             false,
             true,
         );
-        let least: *mut pg_sys::MinMaxExpr =
-            pg_sys::palloc0(size_of::<pg_sys::MinMaxExpr>()).cast();
-        (*least).xpr.type_ = NodeTag::T_MinMaxExpr;
+        let least: *mut pg_sys::MinMaxExpr = make_node(NodeTag::T_MinMaxExpr);
         (*least).minmaxtype = pg_sys::INT8OID;
         (*least).op = pg_sys::MinMaxOp::IS_LEAST;
         let node = pg_sys::copyObjectImpl(node.cast());
