@@ -1,11 +1,9 @@
 //! Waiting until this node's catalogues show what the log has decided.
 
-use std::time::Instant;
-
 use cluster::NodeId;
 use cluster::metadata::NodeState;
-use pg::wait::WaitEvent;
-use pg::{Report, syscache, wait};
+use pg::wait::{WaitEvent, wait_until};
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 use raft::Request;
 
@@ -47,22 +45,16 @@ pub fn wait_for_catalogs(
     mut condition: impl FnMut() -> Result<bool, Report>,
     what: &str,
 ) -> Result<(), Report> {
-    let deadline = Instant::now() + CATALOG_APPLY_TIMEOUT;
-    loop {
+    let holds = || {
         syscache::accept_invalidations();
         forget_registry();
-        if condition()? {
-            return Ok(());
-        }
-        if Instant::now() > deadline {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-                format!("timed out while waiting for {what}"),
-            )
-            .hint("Look at shardman.raft_status on every node and at the server logs."));
-        }
-        // Nobody should have to wait for a snapshot that served only for polling.
-        syscache::invalidate_catalog_snapshot();
-        wait::pause(WaitEvent::CatalogUpdate, CATALOG_POLL_INTERVAL);
+        // No other session should have to wait for a snapshot that served only for polling.
+        condition().inspect(|_| syscache::invalidate_catalog_snapshot())
+    };
+    if wait_until(WaitEvent::CatalogUpdate, CATALOG_APPLY_TIMEOUT, CATALOG_POLL_INTERVAL, holds)? {
+        return Ok(());
     }
+    let code = PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW;
+    Err(Report::new(code, format!("timed out while waiting for {what}"))
+        .hint("Look at shardman.raft_status on every node and at the server logs."))
 }

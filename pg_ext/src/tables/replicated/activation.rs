@@ -58,8 +58,12 @@ pub fn wait_for_epoch(
     session: &mut AutonomousConnection,
     epoch: u64,
 ) -> Result<(), Report> {
-    let knows = || Ok(session.ask("SELECT epoch FROM shardman.node_epoch")?.one::<u64>()? >= epoch);
-    if wait_until(WaitEvent::CatalogUpdate, ACTIVATION_TIMEOUT, CATALOG_POLL_INTERVAL, knows)? {
+    let mut knows = false;
+    wait_until(WaitEvent::CatalogUpdate, ACTIVATION_TIMEOUT, CATALOG_POLL_INTERVAL, || {
+        knows = session.ask("SELECT epoch FROM shardman.node_epoch")?.one::<u64>()? >= epoch;
+        Ok(knows || pg::worker::is_shutdown_requested())
+    })?;
+    if knows {
         return Ok(());
     }
     Err(Report::new(
