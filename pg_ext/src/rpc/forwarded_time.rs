@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::ffi::CStr;
 
 use fdw::session;
-use pg::guc::read_setting;
+use pg::guc::value_of;
 use pg::transaction::statement_start;
 use pgrx::prelude::*;
 
@@ -34,7 +34,7 @@ fn pin(transaction: i64, statement: i64) {
     thread_local! {
         static HAS_ASSERTIONS: OnceCell<bool> = const { OnceCell::new() };
     }
-    let is_on = || read_setting(c"debug_assertions").is_some_and(|(_, value)| value == "on");
+    let is_on = || value_of(c"debug_assertions") == "on";
     // A server built with assertions takes it from parallel workers only.
     if !HAS_ASSERTIONS.with(|known| *known.get_or_init(is_on)) {
         // SAFETY: sets two variables of the backend, which the next transaction sets again.

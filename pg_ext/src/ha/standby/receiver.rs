@@ -1,15 +1,13 @@
 //! The name under which a standby receives WAL.
 
-use std::ffi::CStr;
-
 use cluster::conninfo;
 use pg::Report;
-use pg::guc::read_setting;
+use pg::guc::value_of;
 use pgrx::prelude::*;
 
 /// The `application_name` of this server's WAL receiver, chosen as PostgreSQL does.
 pub fn name() -> Result<String, Report> {
-    let conninfo = setting(c"primary_conninfo");
+    let conninfo = value_of(c"primary_conninfo");
     let named = if conninfo.starts_with("postgres") && conninfo.contains("://") {
         let parsed = conninfo.parse::<tokio_postgres::Config>();
         parsed.map(|it| it.get_application_name().map(str::to_owned)).map_err(|it| it.to_string())
@@ -23,10 +21,6 @@ pub fn name() -> Result<String, Report> {
         )
         .hint("Write primary_conninfo on the standby as keyword=value pairs.")
     })?;
-    let default = || Some(setting(c"cluster_name")).filter(|name| !name.is_empty());
+    let default = || Some(value_of(c"cluster_name")).filter(|name| !name.is_empty());
     Ok(named.or_else(default).unwrap_or_else(|| "walreceiver".into()))
-}
-
-fn setting(name: &CStr) -> String {
-    read_setting(name).map(|(_, value)| value).unwrap_or_default()
 }
