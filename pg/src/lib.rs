@@ -23,6 +23,7 @@ pub mod plan_dependencies;
 pub mod plans;
 pub mod privileges;
 pub mod query;
+pub mod random;
 pub mod relation;
 pub mod routing;
 pub mod rows;

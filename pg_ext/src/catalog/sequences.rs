@@ -188,13 +188,6 @@ pub fn forget_dropped_sequences() -> Result<Vec<SequenceId>, Report> {
 }
 
 /// A new generation for a sequence: 63 random bits, so that it fits bigint.
-#[allow(unsafe_code)]
 pub fn new_sequence_id() -> Result<SequenceId, Report> {
-    let mut bytes = [0u8; 8];
-    // SAFETY: `bytes` is valid for writes of its own length.
-    let is_drawn = unsafe { pg_sys::pg_strong_random(bytes.as_mut_ptr().cast(), bytes.len()) };
-    if !is_drawn {
-        return Err(Report::internal("could not generate a random sequence id"));
-    }
-    Ok(SequenceId(u64::from_ne_bytes(bytes) >> 1))
+    Ok(SequenceId(u64::from_ne_bytes(pg::random::bytes()?) >> 1))
 }

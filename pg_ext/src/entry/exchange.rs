@@ -53,17 +53,12 @@ fn exchanged() {
 }
 
 /// Names a new exchange.
-#[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn begin_exchange(colocation_group: i64) -> String {
-    let mut id = [0u8; 8];
-    // SAFETY: `id` has room for the requested number of bytes.
-    if !unsafe { pg_sys::pg_strong_random(id.as_mut_ptr().cast(), id.len()) } {
-        Report::internal("could not draw a random number").raise()
-    }
+    let id = u64::from_ne_bytes(pg::random::bytes().or_raise());
     let registry = registry().or_raise();
     let placement = registry.nodes_by_remainder(TableId(colocation_group as u64));
-    Exchange { id: u64::from_ne_bytes(id), placement: placement.to_vec() }.to_string()
+    Exchange { id, placement: placement.to_vec() }.to_string()
 }
 
 fn id_of(exchange: &str) -> u64 {

@@ -23,7 +23,7 @@ const PROPOSALS: usize = 3;
 /// is there. Returns its id once `shardman.cmd_log` of this node shows it.
 pub fn submit(kind: JobKind) -> Result<JobId, Report> {
     let home = my_identity()?.node_id;
-    submit_as(kind, random_hex(16)?, current_user(), home)
+    submit_as(kind, random_hex::<16>()?, current_user(), home)
 }
 
 /// Submits a job of `owner`, to be driven by node `home`. Submitting the same key again returns the same job.

@@ -12,18 +12,8 @@ use crate::catalog::own_work::OwnWork;
 use crate::settings;
 
 /// Random bytes from the system's generator, in hexadecimal.
-pub fn random_hex(bytes: usize) -> Result<String, Report> {
-    Ok(random(bytes)?.iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
-fn random(bytes: usize) -> Result<Vec<u8>, Report> {
-    let mut random = vec![0; bytes];
-    getrandom::fill(&mut random).map_err(|error| {
-        Report::new(PgSqlErrorCode::ERRCODE_SYSTEM_ERROR, "could not draw a random number")
-            .hint("Check the operating system's source of random numbers.")
-            .detail(error.to_string())
-    })?;
-    Ok(random)
+pub fn random_hex<const BYTES: usize>() -> Result<String, Report> {
+    Ok(pg::random::bytes::<BYTES>()?.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Lets node sessions log in with the credential, as a SCRAM verifier.
@@ -35,7 +25,7 @@ pub fn set_credential(credential: &Credential) -> Result<(), Report> {
         Report::new(PgSqlErrorCode::ERRCODE_INVALID_PASSWORD, "the credential is malformed")
             .detail(error.to_string())
     })?;
-    let verifier = compat::scram_verifier(&password, &random(16)?, 1);
+    let verifier = compat::scram_verifier(&password, &pg::random::bytes::<16>()?, 1);
     let verifier = pgrx::spi::quote_literal(&verifier);
     let _acting = ActingAs::owner_of_the_catalogs();
     let _own_work = OwnWork::begin();

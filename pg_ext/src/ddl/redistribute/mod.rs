@@ -214,7 +214,7 @@ fn of_sharded(rel: pg_sys::Oid, goal: Goal) -> Result<Redistribution, Report> {
 /// Rebuilds sharded tables: by a job, or else in the user's transaction.
 fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     check_session()?;
-    let schema = schema_of(&random_hex(4)?);
+    let schema = schema_of(&random_hex::<4>()?);
     if eligibility::is_online(&Rebuild::of(&wanted, schema.clone())?.rels)? {
         return submit(wanted);
     }

@@ -85,7 +85,7 @@ impl Reconciler {
                 destination,
                 is_by_hand: false,
             };
-            let (key, owner) = (random_hex(16)?, owner.clone());
+            let (key, owner) = (random_hex::<16>()?, owner.clone());
             catching_errors(|| submit_as(kind, key, owner, destination))?;
         }
         if due.surplus.is_empty() {

@@ -312,5 +312,5 @@ pub fn remove_node(node: NodeId, force: bool) -> Result<JobId, Report> {
             .hint("A node can be removed only while another one is active. Check their states in shardman.nodes.")
     })?;
     let kind = JobKind::RemoveNode { node, force };
-    submit::submit_as(kind, random_hex(16)?, current_user(), home)
+    submit::submit_as(kind, random_hex::<16>()?, current_user(), home)
 }

@@ -44,10 +44,10 @@ pub fn create_cluster(connstr: &str) -> Result<NodeId, Report> {
     }
     check_leads_here(&address)?;
     let identity = Identity {
-        cluster_id: ClusterId(random_hex(16)?),
+        cluster_id: ClusterId(random_hex::<16>()?),
         node_id: NodeId(1),
         system_identifier: system_identifier(),
-        credential: Credential(random_hex(32)?),
+        credential: Credential(random_hex::<32>()?),
     };
     let first = NodeRecord {
         id: identity.node_id,

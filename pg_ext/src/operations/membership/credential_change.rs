@@ -25,7 +25,7 @@ pub fn change() -> Result<(), Report> {
         })?;
         sessions.push((member, session));
     }
-    let credential = Credential(random_hex(32)?);
+    let credential = Credential(random_hex::<32>()?);
     for is_asked_for in [false, true] {
         for (member, session) in &mut sessions {
             send_credential(session, &credential, is_asked_for).map_err(|report| {

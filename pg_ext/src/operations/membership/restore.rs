@@ -76,7 +76,7 @@ pub fn restore_cluster(connstrs: Option<Vec<String>>, lost: &[NodeId]) -> Result
         .hint("Give the addresses of all servers, with this one's."));
     };
     let known: Vec<_> = servers.iter().map(|it| (it.knows.clone(), it.connstr.clone())).collect();
-    let cluster_id = ClusterId(random_hex(16)?);
+    let cluster_id = ClusterId(random_hex::<16>()?);
     let decided = restore(cluster_id.clone(), &known, lost).map_err(refused)?;
     let schema = decided.metadata.ddl().tail().position;
     let others: Vec<_> = servers.iter().filter(|it| !is_here(it)).map(|it| it.knows.node).collect();
