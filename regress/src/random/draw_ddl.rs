@@ -148,7 +148,11 @@ pub fn draw_ddl(prng: &mut Prng, present: &Present) -> String {
             _ => format!("ALTER TABLE {name} ALTER {} SET (n_distinct = -0.5)", column.name),
         }),
         30 => several(prng, table),
-        _ => format!("ALTER TABLE {name} {} ROW LEVEL SECURITY", prng.pick(&["ENABLE", "DISABLE"])),
+        // An open cursor prevents this on a plain table, but not on any partitioned one.
+        _ => format!(
+            "CLOSE ALL; ALTER TABLE {name} {} ROW LEVEL SECURITY",
+            prng.pick(&["ENABLE", "DISABLE"])
+        ),
     }
 }
 
