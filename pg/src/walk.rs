@@ -139,6 +139,20 @@ pub unsafe fn replace_nodes(
     unsafe { mutator(node, (&raw mut replace).cast()) }
 }
 
+/// A copy of an expression's top node, with what `replace` returns for each of its children.
+///
+/// # Safety
+/// `node` is valid, and so is what `replace` returns.
+#[allow(unsafe_code)]
+pub unsafe fn replace_children(
+    node: *mut Node,
+    mut replace: impl FnMut(*mut Node) -> *mut Node,
+) -> *mut Node {
+    let mut replace: Replace<'_> = &mut |child, _| Some(replace(child));
+    // SAFETY: `node` is valid, and `replace` outlives the call.
+    unsafe { mutate_expression(node, mutator, (&raw mut replace).cast()) }
+}
+
 /// Like [`replace_nodes`] for the parts of a query that the `QTW_` flags leave. `replace` gets subqueries, too.
 ///
 /// # Safety

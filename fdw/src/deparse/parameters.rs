@@ -4,11 +4,9 @@
 //! each of them.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
-use pg::compat;
 use pg::lists::cells;
 use pg::nodes::{make_node, parameter, read_as_base_type, type_of};
+use pg::walk::replace_children;
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::types::{Format, base_type, is_builtin, wire_format};
@@ -54,9 +52,27 @@ impl Parameters {
     /// # Safety
     /// `expression` is a valid expression tree.
     pub unsafe fn number(&mut self, expression: *mut Node) -> *mut Node {
-        // SAFETY: the mutator gets `self` back as its context and copies what
-        // it changes.
-        unsafe { mutate(expression, (self as *mut Parameters).cast()) }
+        // SAFETY: `expression` is null or valid, and casts follow its tag.
+        unsafe {
+            let Some(tag) = expression.as_ref().map(|it| it.type_) else { return expression };
+            let is_read = |it: *mut pg_sys::Var| {
+                self.read.is_null() || pg_sys::bms_is_member((*it).varno, self.read)
+            };
+            match tag {
+                NodeTag::T_Param => {
+                    let copy: *mut pg_sys::Param = pg_sys::copyObjectImpl(expression.cast()).cast();
+                    (*copy).paramkind = pg_sys::ParamKind::PARAM_EXTERN;
+                    (*copy).paramid = self.position(expression);
+                    typed(copy.cast())
+                }
+                // Only operands: elsewhere a constant may be part of the syntax.
+                NodeTag::T_OpExpr | NodeTag::T_ScalarArrayOpExpr if self.takes_constants => {
+                    replace_children(expression, |arguments| self.operands(arguments.cast()).cast())
+                }
+                NodeTag::T_Var if !is_read(expression.cast()) => self.value(expression),
+                _ => without_domain_check(replace_children(expression, |child| self.number(child))),
+            }
+        }
     }
 
     /// The `$n` that stands for the value of a whole expression.
@@ -177,46 +193,5 @@ pub unsafe fn without_domain_check(node: *mut Node) -> *mut Node {
         };
         *kind = base_type(*kind, -1).0;
         node
-    }
-}
-
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the Parameters of `number`.
-    unsafe {
-        if (*node).type_ == NodeTag::T_Param {
-            let parameters = &mut *context.cast::<Parameters>();
-            let number = parameters.position(node.cast());
-            let copy: *mut pg_sys::Param = pg_sys::copyObjectImpl(node.cast()).cast();
-            (*copy).paramkind = pg_sys::ParamKind::PARAM_EXTERN;
-            (*copy).paramid = number;
-            return typed(copy.cast());
-        }
-        // Only operands: elsewhere a constant may be part of the syntax.
-        if matches!((*node).type_, NodeTag::T_OpExpr | NodeTag::T_ScalarArrayOpExpr)
-            && (*context.cast::<Parameters>()).takes_constants
-        {
-            let parameters = &mut *context.cast::<Parameters>();
-            let copy = pg_sys::copyObjectImpl(node.cast());
-            // The two structs differ in front of the arguments.
-            let arguments = if (*node).type_ == NodeTag::T_OpExpr {
-                &raw mut (*copy.cast::<pg_sys::OpExpr>()).args
-            } else {
-                &raw mut (*copy.cast::<pg_sys::ScalarArrayOpExpr>()).args
-            };
-            *arguments = parameters.operands(*arguments);
-            return copy.cast();
-        }
-        if (*node).type_ == NodeTag::T_Var {
-            let parameters = &mut *context.cast::<Parameters>();
-            let number = (*node.cast::<pg_sys::Var>()).varno;
-            if !parameters.read.is_null() && !pg_sys::bms_is_member(number, parameters.read) {
-                return parameters.value(node);
-            }
-        }
-        without_domain_check(compat::mutate_expression(node, mutate, context))
     }
 }

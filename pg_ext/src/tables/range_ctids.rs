@@ -7,12 +7,12 @@
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
-use std::ffi::c_void;
 
+use pg::Report;
 use pg::functions::own_function;
 use pg::lists::{cells, entry_at, list_of};
 use pg::rows::Required;
-use pg::{Report, compat};
+use pg::walk::{replace_children, replace_in_query};
 use pgrx::prelude::*;
 
 use super::calls::make_call;
@@ -77,7 +77,7 @@ pub fn are_in_one_range(places: [pg_sys::ItemPointerData; 2]) -> bool {
     first == second
 }
 
-/// The context of [`mutate`].
+/// Replaces ctids by places, with these two functions.
 struct Rewriter {
     place: pg_sys::Oid,
     ctid_of_place: pg_sys::Oid,
@@ -90,18 +90,18 @@ struct Rewriter {
 /// # Safety
 /// `query` is valid and just analysed.
 pub unsafe fn disambiguate_ctids(query: *mut pg_sys::Query) -> Result<(), Report> {
-    // SAFETY: `query` is an analysed query tree; `names` outlives the call.
+    // SAFETY: `query` is an analysed query tree.
     unsafe {
         if !has_partitioned_leaf(query) {
             return Ok(());
         }
         let find = |name, types| own_function(name, types).required("a function for ctids");
-        let mut names = Rewriter {
+        let mut rewriter = Rewriter {
             place: find(c"place", &[pg_sys::OIDOID, pg_sys::TIDOID])?,
             ctid_of_place: find(c"ctid_of_place", &[pg_sys::TIDOID])?,
             queries: Vec::new(),
         };
-        mutate(query.cast(), (&raw mut names).cast());
+        rewriter.rewrite(query.cast());
     }
     Ok(())
 }
@@ -129,43 +129,28 @@ unsafe fn is_partitioned_leaf(entry: *mut pg_sys::RangeTblEntry) -> bool {
     }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn mutate(
-    node: *mut pg_sys::Node,
-    context: *mut c_void,
-) -> *mut pg_sys::Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: `context` is a Rewriter; casts follow the tags.
-    unsafe {
-        let names = context.cast::<Rewriter>();
-        match (*node).type_ {
-            pg_sys::NodeTag::T_Query => {
-                (*names).queries.push(node.cast());
-                let flags = pg_sys::QTW_DONT_COPY_QUERY as i32;
-                let query = compat::mutate_query(node.cast(), mutate, context, flags);
-                (*names).queries.pop();
-                query.cast()
+impl Rewriter {
+    /// SAFETY: a valid node of the innermost query. A query is changed in place.
+    unsafe fn rewrite(&mut self, node: *mut pg_sys::Node) -> *mut pg_sys::Node {
+        // SAFETY: casts follow the tags.
+        unsafe {
+            if (*node).type_ == pg_sys::NodeTag::T_Query {
+                self.queries.push(node.cast());
+                let flags = pg_sys::QTW_DONT_COPY_QUERY;
+                replace_in_query(node.cast(), flags, &mut |part, _| Some(self.rewrite(part)));
+                self.queries.pop();
+                return node;
+            } else if self.is_ctid(node) {
+                return self.place_of(node.cast());
             }
-            pg_sys::NodeTag::T_Var if (*names).is_ctid(node) => (*names).place_of(node.cast()),
-            pg_sys::NodeTag::T_OpExpr => {
-                let compared = compat::mutate_expression(node, mutate, context);
-                match (*names).by_ctid(node.cast()) {
-                    // The ctid lets PostgreSQL find the rows, and the place selects the right one.
-                    Some(found) => {
-                        let both = list_of([found, compared]);
-                        pg_sys::makeBoolExpr(pg_sys::BoolExprType::AND_EXPR, both, -1).cast()
-                    }
-                    None => compared,
-                }
-            }
-            _ => compat::mutate_expression(node, mutate, context),
+            let copy = replace_children(node, |child| self.rewrite(child));
+            let comparison = ((*node).type_ == pg_sys::NodeTag::T_OpExpr).then_some(node.cast());
+            // The ctid lets PostgreSQL find the rows, and the place selects the right one.
+            let found = comparison.and_then(|it| self.by_ctid(it));
+            found.map_or(copy, |found| pg_sys::make_and_qual(found, copy))
         }
     }
-}
 
-impl Rewriter {
     /// SAFETY: a valid node of the innermost query.
     unsafe fn is_ctid(&self, node: *mut pg_sys::Node) -> bool {
         // SAFETY: `node` is valid and cast by its tag; a Var refers to one of the enclosing queries.
