@@ -80,7 +80,7 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         NodeCommand::Move(command) => moves::apply(&command),
         NodeCommand::RecreatePartition(lost) => moves::recreate_partition(&lost),
         NodeCommand::PromoteReplica(promoted) => {
-            recovery::mark_promotion()?;
+            recovery::evict_blockers()?;
             moves::apply_promotion(&promoted)
         }
         NodeCommand::DropReplicas(dropped) => replicas::drop_replicas(&dropped),

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use regress::{Session, Shape, TestCluster, eventually};
 
+use crate::waiting::until;
+
 const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
@@ -77,6 +79,28 @@ fn a_node_that_stood_still_neither_reads_nor_writes_by_what_it_knew() -> anyhow:
         cluster.on_node("resume", node)?;
     }
     copies_are_equal_again(&nodes, "(1,5) (2,0) (3,3) (4,4)")
+}
+
+#[test]
+fn an_idle_transaction_does_not_keep_its_node_from_returning() -> anyhow::Result<()> {
+    let config = ["shardman.node_timeout=6s"];
+    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config: &config })?;
+    let nodes = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
+    nodes[0].run(
+        "CREATE TABLE t (id int PRIMARY KEY, n int) WITH (replicated); INSERT INTO t VALUES (1, 0)",
+    )?;
+    let (writer, reader) = (cluster.session(3)?, cluster.session(3)?);
+    writer.run("BEGIN; UPDATE t SET n = 1 WHERE id = 1")?;
+    reader.run("BEGIN; TABLE t")?;
+    cluster.on_node("pause", 3)?;
+    until(&nodes[0], "count(*) = 2 FROM shardman.nodes WHERE state = 'active'")?;
+    nodes[0].run("UPDATE t SET n = 2 WHERE id = 1")?;
+    cluster.on_node("resume", 3)?;
+
+    copies_are_equal_again(&nodes, "(1,2)")?;
+    assert!(writer.run("COMMIT").is_err());
+    assert_eq!(reader.integer("SELECT n FROM t")?, 2);
+    Ok(())
 }
 
 fn copies_are_equal_again(nodes: &[Session], rows: &str) -> anyhow::Result<()> {

@@ -27,7 +27,7 @@ use crate::jobs::{self, errors};
 use crate::node::log_client::{self, confirmed_metadata};
 use crate::schema_change::{self, lock_ddl};
 use crate::timeouts::{FAILOVER_POLL_INTERVAL, FAILOVER_RETRY_INTERVAL};
-use crate::txn::recovery::mark_promotion;
+use crate::txn::recovery::evict_blockers;
 
 /// The job that fails over a node that is down.
 pub struct ReplaceNode {
@@ -183,7 +183,7 @@ impl ReplaceNode {
     /// Carries the plan out and returns how many partitions stay on the failed node; `None` if the plan
     /// is outdated.
     fn promote(&self, plan: &FailoverPlan, damaged: &[NodeId]) -> Result<Option<usize>, Report> {
-        mark_promotion()?;
+        evict_blockers()?;
         lock_ddl()?;
         // With the DDL lock no replica or partition changes its place.
         let metadata = confirmed_metadata()?;

@@ -20,6 +20,7 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change::cutover_record::record_cutover_here;
 use crate::timeouts::{ACTIVATION_TIMEOUT, REPLICATED_CATCH_UP_TIMEOUT};
+use crate::txn::recovery;
 
 /// A copy to be brought up to date, and the name of its owner.
 pub type OwnedCopy = (ReplicatedTable, String);
@@ -47,6 +48,7 @@ pub fn catch_up(own: &Member, command: MetadataCommand) -> Result<(), Report> {
         // A prepared transaction may hold a row here until a failover that needs the writer locks is over.
         let timeout = REPLICATED_CATCH_UP_TIMEOUT.as_millis().to_string();
         in_transaction(|| {
+            recovery::evict_blockers()?;
             with_settings(&[("lock_timeout", &timeout)], || {
                 // A snapshot from before would show the old copy beside the other nodes' new rows.
                 match bring_up_to_date(&mut session, *table)? {

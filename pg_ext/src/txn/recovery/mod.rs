@@ -25,7 +25,7 @@ use crate::node::{incarnation, outages};
 pub use decision::{record_commit, record_part};
 pub use failover::{forget_overruled_decisions, record_outcome};
 pub use remote_outcome::decided_elsewhere;
-pub use unblocker::{Unblocker, mark_finishing, mark_promotion};
+pub use unblocker::{Unblocker, evict_blockers, mark_finishing};
 
 /// Registers the worker and what has to happen at each start of the server.
 /// Called while the library is preloaded.

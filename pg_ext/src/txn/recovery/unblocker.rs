@@ -1,7 +1,7 @@
-//! Ends the transactions on this node that keep a failover waiting.
+//! Ends the transactions on this node that keep a failover or this node's return waiting.
 //!
-//! A process that works for a failover marks itself with a lock that SQL cannot take. While the metadata log says that
-//! a node is failing over, the supervisor of every node looks for what blocks the marked processes.
+//! A process that works for either marks itself with a lock that SQL cannot take. While any node is failing over or
+//! this one is behind, the supervisor looks for what blocks the marked processes.
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -17,21 +17,22 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::abandoned::Abandoned;
-use crate::catalog::{catalog, queries};
+use crate::catalog::{catalog, find_catalog, queries};
 use crate::node::log_client::{self, local_metadata};
+use crate::node::serving::{Serving, serving};
 use crate::timeouts::FAILOVER_UNBLOCK_INTERVAL;
 use crate::txn::deadlock::cancel_statement;
 
 /// The catalogue that serves as the class of marker locks. No other lock may have it: its holder would never be ended.
 const MARKER_CLASS: &CStr = c"replica_source";
 
-/// Marks the current transaction as part of a promotion: during a failover, transactions that block it
-/// are ended.
-pub fn mark_promotion() -> Result<(), Report> {
-    take_marker(0, pg_sys::AccessShareLock)
+/// Marks the current transaction as part of a promotion or return, so that transactions that block it are ended.
+pub fn evict_blockers() -> Result<(), Report> {
+    // The catalogues of 0.1.0 lack the class.
+    find_catalog(MARKER_CLASS).map_or(Ok(()), |_| take_marker(0, pg_sys::AccessShareLock))
 }
 
-/// Marks the current transaction as [`mark_promotion`] does, and waits until no other one applies the
+/// Marks the current transaction as [`evict_blockers`] does, and waits until no other one applies the
 /// last changes of `source`. Two of them would apply the same changes twice.
 pub fn mark_finishing(source: NodeId) -> Result<(), Report> {
     take_marker(source.0, pg_sys::ExclusiveLock)
@@ -59,11 +60,10 @@ pub struct Unblocker {
 }
 
 impl Unblocker {
-    /// Checks once for blockers. During a failover, returns the time until the next check. Must be called outside a
-    /// transaction.
+    /// Checks once for blockers, outside a transaction. While there may be any, returns the time until the next check.
     pub fn look(&mut self) -> Result<Option<Duration>, Report> {
         self.abandoned.end_sessions()?;
-        if !is_any_failing_over()? {
+        if serving() != Serving::Behind && !is_any_failing_over()? {
             self.first_seen.clear();
             return Ok(None);
         }
@@ -80,17 +80,13 @@ impl Unblocker {
         match eviction(lock, since.elapsed(), is_cancelable) {
             Eviction::Wait => {}
             Eviction::Cancel => {
-                if cancel_statement(
-                    pid,
-                    "A failover to replicas needs a lock that the transaction holds.",
-                ) {
-                    log!(
-                        "shardman: canceling the statement of process {pid}, which blocks a failover"
-                    );
+                let why = "A failover or a node's return needs a lock that the transaction holds.";
+                if cancel_statement(pid, why) {
+                    log!("shardman: canceling process {pid}, which blocks a failover or return");
                 }
             }
             Eviction::Terminate => {
-                log!("shardman: terminating process {pid}, whose transaction blocks a failover");
+                log!("shardman: terminating process {pid}, which blocks a failover or return");
                 queries::write_pinned("SELECT pg_terminate_backend($1)", &[pid.into()])?;
             }
         }
@@ -108,7 +104,7 @@ fn is_any_failing_over() -> Result<bool, Report> {
 
 /// The blocking clients, and blocking workers of the kinds that are restarted. Prepared transactions have no process.
 fn blockers(awaits_ddl_lock: bool) -> Result<Vec<Blocker>, Report> {
-    let class = catalog(MARKER_CLASS)?;
+    let Some(class) = find_catalog(MARKER_CLASS) else { return Ok(Vec::new()) };
     let rows = queries::read_latest(
         class,
         "WITH marked AS (
