@@ -25,7 +25,10 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
     unsafe {
         // The body of a function would be printed as `RETURN x`, which is no statement.
         (*query).isReturn = false;
-        for_each_query(query, |query| adapt_outputs(query));
+        for_each_query(query, |query| {
+            adapt_outputs(query);
+            cells((*query).rtable).for_each(|entry| list_column_names(entry));
+        });
         order_assignments(query.cast());
         if sorts_by_hidden_column(query) {
             qualify(query);
@@ -34,6 +37,23 @@ pub unsafe fn statement(query: *mut Query) -> Vec<u8> {
         let text = pg_sys::pg_get_querydef(query, false);
         modes.leave();
         at_owner(&bytes_of(text))
+    }
+}
+
+/// Has a subquery printed with a list of its column names, unless its outputs are known to have them. The query of a
+/// view keeps its own names when a column is renamed, and so do the arms of a set operation.
+unsafe fn list_column_names(entry: *mut RangeTblEntry) {
+    // SAFETY: the entry is the caller's own copy; its names are Strings, and its query is null or valid.
+    unsafe {
+        let Some(query) = (*entry).subquery.as_ref() else { return };
+        let names =
+            || cells::<pg_sys::String>((*(*entry).eref).colnames).map(|it| bytes_of((*it).sval));
+        let outputs = cells::<TargetEntry>(query.targetList).filter(|it| !(**it).resjunk);
+        let are_same = names().eq(outputs.map(|it| bytes_of((*it).resname)));
+        // A subquery in place of a table has an empty name for a dropped column, which the list would leave out.
+        if !(are_same && query.setOperations.is_null()) && names().all(|it| !it.is_empty()) {
+            (*entry).alias = (*entry).eref;
+        }
     }
 }
 

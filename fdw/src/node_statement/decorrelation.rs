@@ -22,9 +22,10 @@ use super::correlated::{Groups, add_entry, select, selects_in};
 use super::distinct::return_each_once;
 use super::gather::MOST_ROWS;
 use super::outer_joins::{exists, is_of_tables, is_sharded_table, parts};
-use super::query_checks::{has_join_alias, no_limit, refers_to_outer_query, refused};
+use super::query_checks::{no_limit, refers_to_outer_query, refused};
 use super::split::{Place, split};
 use super::tables::rows_of;
+use crate::router::column_names::has_join_alias;
 use crate::router::column_ref::{ColumnRef, OwnColumn, repointed};
 use crate::router::rows::{select_from, subquery_entry};
 

@@ -16,12 +16,11 @@ use pg::nodes::make_node;
 use pg::walk::replace_nodes;
 use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
 
-use super::query_checks::{
-    can_be_read_twice, has_join_alias, is_repeatable, refers_to_outer_query, refused,
-};
+use super::query_checks::{can_be_read_twice, is_repeatable, refers_to_outer_query, refused};
 use super::source::columns_read;
 use super::split::{Place, split};
 use crate::cluster_map;
+use crate::router::column_names::has_join_alias;
 use crate::router::column_ref::{OwnColumn, repointed};
 use crate::router::rows::{put_subquery, select_from};
 use crate::router::security::is_always_there;

@@ -1,7 +1,7 @@
 //! Properties of a query that decide whether a rewrite may move it or send it to the nodes.
 
 use pg::compat::{Clause, Clauses};
-use pg::lists::{cells, entry_at};
+use pg::lists::entry_at;
 use pg::walk::{Step, walk_levels};
 use pg::{Error, Report};
 use pgrx::PgSqlErrorCode;
@@ -37,19 +37,6 @@ pub fn no_limit() -> *mut Node {
 pub unsafe fn can_be_pulled_up(query: *const Query) -> bool {
     // SAFETY: a valid query.
     Clauses::of_query(unsafe { &*query }).are_among(&[Clause::SubSelect, Clause::RowLocks])
-}
-
-/// Whether a query has a join with an alias, so that its conditions can be printed only where they stand.
-///
-/// # Safety
-/// `query` is valid.
-#[allow(unsafe_code)]
-pub unsafe fn has_join_alias(query: *const Query) -> bool {
-    // SAFETY: the range table of a valid query holds valid entries.
-    unsafe {
-        cells::<RangeTblEntry>((*query).rtable)
-            .any(|entry| Clauses::of_entry(&*entry).has(Clause::JoinAlias))
-    }
 }
 
 /// Whether a query refers to those around it.

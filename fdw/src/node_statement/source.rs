@@ -12,9 +12,8 @@ use pgrx::pg_sys::{self, BoolExprType, JoinType, Node, NodeTag, Query, RTEKind};
 
 use super::distinct::is_same_if_equal;
 use super::grouping::clause_for;
-use super::query_checks::{
-    can_be_read_twice, has_join_alias, refers_to_outer_query, uses_outer_queries,
-};
+use super::query_checks::{can_be_read_twice, refers_to_outer_query, uses_outer_queries};
+use crate::router::column_names::has_join_alias;
 use crate::router::column_ref::{ColumnRef, OwnColumn};
 use crate::router::gather::put_apart;
 use crate::router::merge::conjuncts;

@@ -4,6 +4,7 @@
 //! an alias, is written without a table. Each name of each USING in that query is then made unique in the whole query,
 //! by a suffix like `_1` for all other columns.
 
+use pg::compat::{Clause, Clauses};
 use pg::lists::cells;
 use pg::strings::bytes_of;
 use pgrx::pg_sys::{
@@ -48,6 +49,19 @@ pub unsafe fn merges_generated_name(query: *const Query) -> bool {
     // SAFETY: the query is valid and analysed.
     let merged = unsafe { merged_columns(query) };
     merged.iter().any(|(_, name)| matches!(name[..], [b'c', b'0'..=b'9', ..]))
+}
+
+/// Whether a query has a join with an alias, so that its conditions can be printed only where they stand.
+///
+/// # Safety
+/// `query` is valid.
+#[allow(unsafe_code)]
+pub unsafe fn has_join_alias(query: *const Query) -> bool {
+    // SAFETY: the range table of a valid query holds valid entries.
+    unsafe {
+        cells::<RangeTblEntry>((*query).rtable)
+            .any(|entry| Clauses::of_entry(&*entry).has(Clause::JoinAlias))
+    }
 }
 
 /// Whether two names are equal, or may be once the printer has given one of them a suffix.

@@ -3,12 +3,10 @@
 //! own.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
-use pg::compat;
 use pg::functions::calls_any;
 use pg::lists::cells;
 use pg::nodes::{depends_on_rows, parameter, type_of};
+use pg::walk::{Step, replace_children, replace_in_query, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::deparse::{typed, without_domain_check};
@@ -25,8 +23,9 @@ pub struct Hoist {
     assigned: Vec<*mut Node>,
     /// The index in `values` of each wanted node that has been replaced.
     met: Vec<(*mut Node, usize)>,
-    /// The nesting depth of expressions that may not evaluate all their arguments.
-    conditional: u32,
+    /// The hoisted parts of grouping keys. Each has one parameter everywhere, or else the other node would not
+    /// recognise a repeated key.
+    grouped: Vec<*mut Node>,
 }
 
 impl Hoist {
@@ -49,15 +48,19 @@ impl Hoist {
     /// # Safety
     /// `query` is valid and analysed.
     pub unsafe fn rewrite(&mut self, query: *mut pg_sys::Query) -> *mut pg_sys::Query {
-        // SAFETY: the mutator gets `self` back as its context and copies what it
-        // changes; the C prototype leaves the mutator's arguments open.
+        // SAFETY: the clauses of a valid query refer to its target list.
         unsafe {
-            compat::mutate_query(
-                query,
-                mutate,
-                (self as *mut Hoist).cast(),
-                pg_sys::QTW_IGNORE_JOINALIASES as i32,
-            )
+            let keys = pg_sys::get_sortgrouplist_exprs((*query).groupClause, (*query).targetList);
+            walk_expression(keys.cast(), |node, tag| match tag {
+                NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => Step::Skip,
+                _ if is_computed_here(node) => {
+                    self.grouped.push(node);
+                    Step::Skip
+                }
+                _ => Step::Enter,
+            });
+            let flags = pg_sys::QTW_IGNORE_JOINALIASES;
+            replace_in_query(query, flags, &mut |node, _| Some(self.copy(node, false)))
         }
     }
 
@@ -66,8 +69,8 @@ impl Hoist {
     /// # Safety
     /// `expression` is a valid expression of an analysed query.
     pub unsafe fn rewrite_expression(&mut self, expression: *mut Node) -> *mut Node {
-        // SAFETY: `expression` is valid, and the mutator gets `self` back as its context.
-        unsafe { mutate(expression, (self as *mut Hoist).cast()) }
+        // SAFETY: `expression` is valid.
+        unsafe { self.copy(expression, false) }
     }
 
     /// The index in `values` of a node of the query, once that was rewritten.
@@ -88,7 +91,7 @@ impl Hoist {
         unsafe { parameter(self.position(node) as i32 + 1, type_of(node)).cast() }
     }
 
-    /// Finds or adds `node` in `values`. Equal parameters or lists share an index; each call gets its own.
+    /// Finds or adds `node` in `values`. Equal parameters, lists or parts of grouping keys share an index.
     unsafe fn position(&mut self, node: *mut Node) -> usize {
         // SAFETY: valid expressions.
         let known = unsafe {
@@ -96,7 +99,7 @@ impl Hoist {
                 NodeTag::T_Param => true,
                 // Equal scalar constants are not shared: one may be a placeholder for a value that is not known yet.
                 NodeTag::T_Const | NodeTag::T_ArrayExpr => is_plain_list(node),
-                _ => false,
+                _ => self.is_grouped(node),
             };
             is_mentioned
                 .then(|| self.values.iter().position(|v| pg_sys::equal((*v).cast(), node.cast())))
@@ -108,68 +111,57 @@ impl Hoist {
             self.values.len() - 1
         })
     }
+
+    unsafe fn is_grouped(&self, node: *mut Node) -> bool {
+        // SAFETY: both are valid expressions.
+        self.grouped.iter().any(|it| unsafe { pg_sys::equal(it.cast(), node.cast()) })
+    }
+
+    /// Copies a node. `is_conditional` says that the expression around it may not evaluate it.
+    unsafe fn copy(&mut self, node: *mut Node, is_conditional: bool) -> *mut Node {
+        // SAFETY: `node` is null or belongs to an analysed query, and casts follow its tag.
+        unsafe {
+            let Some(tag) = node.as_ref().map(|node| node.type_) else { return node };
+            if self.wanted.contains(&node) {
+                let parameter = self.take(node);
+                self.met.push((node, (*parameter.cast::<pg_sys::Param>()).paramid as usize - 1));
+                let is_bare = is_builtin(pg_sys::exprType(node)) || self.assigned.contains(&node);
+                return if is_bare { parameter } else { typed(parameter) };
+            }
+            match tag {
+                NodeTag::T_Query => self.rewrite(node.cast()).cast(),
+                NodeTag::T_Param if is_given(node) => typed(self.take(node)),
+                NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => {
+                    replace_children(node, |child| self.copy(child, true))
+                }
+                _ if self.is_grouped(node) || !is_conditional && is_computed_here(node) => {
+                    typed(self.take(node))
+                }
+                _ => {
+                    without_domain_check(replace_children(node, |it| self.copy(it, is_conditional)))
+                }
+            }
+        }
+    }
 }
 
-#[pgrx::pg_guard]
-unsafe extern "C-unwind" fn mutate(node: *mut Node, context: *mut c_void) -> *mut Node {
-    if node.is_null() {
-        return node;
-    }
-    // SAFETY: casts follow the tag; `context` is the Hoist of `rewrite`, of which
-    // no reference lives across the calls that lead back here.
+/// Whether an expression that is always evaluated becomes a parameter.
+unsafe fn is_computed_here(node: *mut Node) -> bool {
+    use NodeTag::*;
+    // SAFETY: `node` is a valid expression.
     unsafe {
-        let hoist: *mut Hoist = context.cast();
-        if (*hoist).wanted.contains(&node) {
-            let parameter = (*hoist).take(node);
-            let index = (*parameter.cast::<pg_sys::Param>()).paramid as usize - 1;
-            (*hoist).met.push((node, index));
-            let is_bare = is_builtin(pg_sys::exprType(node)) || (*hoist).assigned.contains(&node);
-            return if is_bare { parameter } else { typed(parameter) };
-        }
         match (*node).type_ {
-            // What a subquery returns for the row at hand.
-            NodeTag::T_Param
-                if (*node.cast::<pg_sys::Param>()).paramkind != pg_sys::ParamKind::PARAM_EXTERN =>
-            {
-                return pg_sys::copyObjectImpl(node.cast()).cast();
-            }
-            NodeTag::T_Param => return typed((*hoist).take(node)),
             // The text is the same for other lists, so it is prepared once.
-            NodeTag::T_Const | NodeTag::T_ArrayExpr
-                if (*hoist).conditional == 0 && is_plain_list(node) =>
-            {
-                return typed((*hoist).take(node));
-            }
-            NodeTag::T_Query => {
-                let flags = pg_sys::QTW_IGNORE_JOINALIASES as i32;
-                let conditional = std::mem::take(&mut (*hoist).conditional);
-                let copy = compat::mutate_query(node.cast(), mutate, context, flags);
-                (*hoist).conditional = conditional;
-                return copy.cast();
-            }
-            // These evaluate only some of their parts.
-            NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => {
-                (*hoist).conditional += 1;
-                let copy = compat::mutate_expression(node, mutate, context);
-                (*hoist).conditional -= 1;
-                return copy;
-            }
-            NodeTag::T_FuncExpr
-            | NodeTag::T_OpExpr
-            | NodeTag::T_SQLValueFunction
-            | NodeTag::T_CoerceViaIO
-            | NodeTag::T_ArrayCoerceExpr
-                if (*hoist).conditional == 0
-                    && pg_sys::contain_mutable_functions(node)
+            T_Const | T_ArrayExpr => is_plain_list(node),
+            T_FuncExpr | T_OpExpr | T_SQLValueFunction | T_CoerceViaIO | T_ArrayCoerceExpr => {
+                pg_sys::contain_mutable_functions(node)
                     && !pg_sys::contain_volatile_functions(node)
                     && !depends_on_rows(node)
-                    && !calls_users_function(node) =>
-            {
-                return typed((*hoist).take(node));
+                    // A user's function may fail, or be noticed, although no row asks for its value.
+                    && !calls_any(node, |function| !is_builtin(function))
             }
-            _ => {}
+            _ => false,
         }
-        without_domain_check(compat::mutate_expression(node, mutate, context))
     }
 }
 
@@ -205,11 +197,4 @@ unsafe fn is_given(element: *mut Node) -> bool {
             _ => false,
         }
     }
-}
-
-/// Whether an expression calls a function that a user made: one that may fail, or
-/// be noticed, although no row asks for its value.
-unsafe fn calls_users_function(node: *mut Node) -> bool {
-    // SAFETY: the caller's expression is valid.
-    unsafe { calls_any(node, |function| !is_builtin(function)) }
 }

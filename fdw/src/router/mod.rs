@@ -23,7 +23,7 @@
 //! `statement_triggers` fires the target's statement-level triggers.
 
 mod callbacks;
-mod column_names;
+pub(crate) mod column_names;
 pub(crate) mod column_pins;
 pub(crate) mod column_ref;
 pub(crate) mod columns;

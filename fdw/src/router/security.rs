@@ -15,6 +15,7 @@ use pg::walk::replace_nodes;
 use pg::{Error, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
 
+use super::column_names::has_join_alias;
 use super::column_ref::{ColumnRef, OwnColumn, repointed};
 use super::decision::refuse;
 use super::expressions::conditions;
@@ -242,6 +243,9 @@ unsafe fn inline_security_conditions(level: &Level) -> Result<(), Error> {
             // A MERGE's condition decides which rows of the target match; it does not filter the source.
             let is_decided = match (*query).commandType {
                 CmdType::CMD_MERGE => index == (*query).resultRelation as u32,
+                _ if has_join_alias(query) => {
+                    return refuse("an alias of a join may hide a table with row security");
+                }
                 _ => is_always_there((*query).jointree.cast(), index),
             };
             if (*entry).rtekind != RTEKind::RTE_RELATION || !is_decided {

@@ -182,6 +182,14 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
         if merges_generated_name(query) {
             return refuse("USING merges a column with a name like c1");
         }
+        // A MERGE has no other plan.
+        if (*levels.level(0).query).commandType != CmdType::CMD_MERGE
+            && may_repeat_grouped_sub_select(&*query)
+        {
+            return refuse(
+                "it groups by a sub-select, whose repetitions would get other parameters",
+            );
+        }
         let command = (*query).commandType;
         let is_insert = command == CmdType::CMD_INSERT;
         let excluded = (*query).onConflict.as_ref().map_or(0, |c| c.exclRelIndex as u32);
@@ -243,6 +251,17 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
             }
         }
         Ok(())
+    }
+}
+
+/// Whether a grouping key has a sub-select, and another output or HAVING has one, too.
+unsafe fn may_repeat_grouped_sub_select(query: &pg_sys::Query) -> bool {
+    // SAFETY: the clauses of a valid query refer to its target list.
+    unsafe {
+        let keys = pg_sys::get_sortgrouplist_exprs(query.groupClause, query.targetList);
+        let above = cells::<Node>(query.targetList).chain([query.havingQual]);
+        pg_sys::checkExprHasSubLink(keys.cast())
+            && above.filter(|it| pg_sys::checkExprHasSubLink(*it)).count() > 1
     }
 }
 

@@ -379,3 +379,60 @@ fn a_sub_select_over_one_partition_follows_its_outer_row() -> anyhow::Result<()>
         &format!("{query} UNION ALL TABLE u ORDER BY 1, 2"),
     )
 }
+
+/// Compares queries on every node, after `definitions` about the tables `t` and `u`, which are not colocated.
+fn compare_after(definitions: &str, queries: &[&str]) -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (k int, a int, b int)", "distributed_by = 'k', num_parts = 4")?;
+    twins.create("CREATE TABLE u (k int, a int, b int)", "distributed_by = 'k', num_parts = 3")?;
+    twins.nodes[0].run("SET shardman.broadcast_ddl = on")?;
+    let rows = "INSERT INTO t SELECT n / 3, n % 4, -n FROM generate_series(0, 15) AS n; INSERT INTO u TABLE t";
+    twins.compare(&[&format!("{rows}; {definitions}")], "SELECT")?;
+    queries.iter().try_for_each(|query| twins.compare(&[query, query], "SELECT"))
+}
+
+#[test]
+fn the_columns_of_a_view_need_not_have_the_names_of_its_outputs() -> anyhow::Result<()> {
+    compare_after(
+        "CREATE VIEW renamed AS TABLE t; CREATE VIEW earlier AS TABLE renamed;
+         ALTER VIEW renamed RENAME a TO c; ALTER VIEW renamed RENAME b TO a;
+         CREATE VIEW swapped (k, b, a) AS TABLE u UNION TABLE u",
+        &[
+            "SELECT sum(a) FROM renamed",
+            "SELECT a, c FROM renamed WHERE k = 1 ORDER BY 1",
+            "SELECT sum(a), sum(b) FROM earlier",
+            "SELECT count(*) FROM t WHERE a > ALL (SELECT s.a FROM swapped AS s WHERE t.b < 0)",
+        ],
+    )
+}
+
+#[test]
+fn a_repeated_grouping_key_is_recognised_on_other_nodes() -> anyhow::Result<()> {
+    let keys = [
+        "a + length(current_date::text)",
+        "(a IN (1, 2))::int",
+        "a + (SELECT max(u.a) FROM u WHERE u.b < t.k)",
+        "a + (SELECT max(i.a) FROM t AS i WHERE i.k = 1)",
+    ];
+    let queries = keys.map(|key| {
+        ["true", "k = 1"].map(|filter| {
+            format!(
+                "SELECT k, coalesce({key}, 0), count(*) FROM t WHERE {filter}
+                 GROUP BY k, {key} HAVING {key} >= 0 ORDER BY 1, 2"
+            )
+        })
+    });
+    compare_after("ANALYZE t, u", &queries.iter().flatten().map(String::as_str).collect::<Vec<_>>())
+}
+
+#[test]
+fn row_security_holds_within_a_join_that_has_an_alias() -> anyhow::Result<()> {
+    compare_after(
+        "CREATE POLICY visible ON t USING (a > 1); ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+        &[
+            "SELECT count(*) FROM (t JOIN t AS i USING (k)) AS j",
+            "SELECT count(*) FROM (t JOIN t AS i USING (k)) AS j WHERE k = 1",
+        ],
+    )
+}
