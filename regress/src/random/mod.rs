@@ -10,7 +10,9 @@
 //! - `generator`, `draw_expression`, `draw_change`, `draw_point`: draw them; `trial`: runs them on both sides and compares;
 //! - `draw_ddl`, `draw_rows`, `twins`: the same with schema changes and what tools read of the schema;
 //!   `present` and `literals`: what they draw from;
-//! - `draw_schema`: schema changes that reach further than one table.
+//! - `draw_schema`: schema changes that reach further than one table;
+//! - `grammar`: statements that nest all clauses freely, over few types;
+//! - `shrink`: makes a statement that differs smaller.
 
 mod change;
 mod draw_change;
@@ -22,11 +24,13 @@ mod draw_schema;
 mod draw_waits;
 mod expression;
 mod generator;
+pub mod grammar;
 mod literals;
 mod present;
 mod prng;
 mod query;
 mod schema;
+mod shrink;
 mod trial;
 mod twins;
 mod values;

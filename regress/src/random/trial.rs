@@ -10,17 +10,16 @@ use super::generator::Generator;
 use super::prng::Prng;
 use super::query::Query;
 use super::schema::{Schema, TABLE_NAMES};
+use super::shrink::smallest;
 use crate::ORDINARY_ROLE;
 use crate::cluster::TestCluster;
 use crate::session::{Session, db_error};
 
 /// After so many differences of queries a seed has said enough.
 const DIFFERENCES_PER_SEED: usize = 4;
-/// So many smaller statements are tried before the smallest so far is shown.
-const SHRINK_TRIALS: usize = 400;
 const SHOWN_ROWS: usize = 12;
 /// Ways of planning, drawn for each seed; the answer may not depend on them.
-const SWITCHES: &[&str] = &[
+pub const SWITCHES: &[&str] = &[
     "enable_hashjoin = off",
     "enable_mergejoin = off",
     "enable_nestloop = off",
@@ -291,6 +290,10 @@ impl Trial {
                 session.run(&format!("SET {switch}"))?;
             }
         }
+        // PostgreSQL fails with 42804 if a custom plan folds a result's type modifier away.
+        for switch in switches.iter().filter(|it| it.starts_with("plan_cache_mode")) {
+            self.plain.run(&format!("SET {switch}"))?;
+        }
         let created = match self.is_foreign {
             true => schema.create_foreign(SERVER),
             false => schema.create(true),
@@ -503,29 +506,4 @@ impl Trial {
         let state = self.state((node + 1) % self.cluster.len(), schema)?;
         Ok(state.map(|d| format!("{done}then the tables\n{}", d.shown())))
     }
-}
-
-/// What still differs after parts of it were left out, and how; it gives up
-/// looking for less after so many trials.
-fn smallest<T>(
-    mut whole: T,
-    mut difference: Difference,
-    shrunk: impl Fn(&T) -> Vec<T>,
-    differs: impl Fn(&T) -> anyhow::Result<Option<Difference>>,
-) -> anyhow::Result<(T, Difference)> {
-    let mut trials = 0;
-    'smaller: loop {
-        for candidate in shrunk(&whole) {
-            trials += 1;
-            if trials > SHRINK_TRIALS {
-                break 'smaller;
-            }
-            if let Some(still) = differs(&candidate)? {
-                (whole, difference) = (candidate, still);
-                continue 'smaller;
-            }
-        }
-        break;
-    }
-    Ok((whole, difference))
 }

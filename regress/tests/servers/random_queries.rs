@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use regress::random::grammar::{Comparison, Findings};
 use regress::random::{explore, explore_foreign};
 use regress::{Shape, TestCluster};
 
@@ -82,6 +83,35 @@ fn more_generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> 
     explore(&cluster, &plain, now.as_secs() * 1000, STATEMENTS_PER_SEED, |_| {
         start.elapsed() < bound
     })
+}
+
+/// Compares 100 statements of the grammar for each seed.
+fn compare_grammar(mut seeds: impl Iterator<Item = u64>) -> anyhow::Result<()> {
+    let (cluster, plain) = cluster_and_plain()?;
+    let nodes = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<_>>()?;
+    let comparison = Comparison { nodes, plain: plain.session(1)? };
+    let mut findings = Findings::default();
+    let done = seeds.try_for_each(|seed| comparison.run(seed, 100, &mut findings));
+    println!("{findings}");
+    done?;
+    assert!(findings.differences.is_empty(), "{} statements differ", findings.differences.len());
+    let unanswered = findings.invalid + findings.refused.values().sum::<usize>();
+    assert!(findings.agreed > 5 * unanswered, "too few statements were compared");
+    Ok(())
+}
+
+#[test]
+fn statements_of_the_grammar_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
+    compare_grammar(number("SHARDMAN_RANDOM_SEED")?.map_or(AT_LEAST, |seed| seed..seed + 1))
+}
+
+#[test]
+#[ignore = "takes an hour: other seeds each time"]
+fn more_statements_of_the_grammar_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
+    let bound = Duration::from_secs(number("SHARDMAN_RANDOM_SECONDS")?.unwrap_or(LONG_SECONDS));
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
+    let start = Instant::now();
+    compare_grammar((now.as_secs() * 1000..).take_while(|_| start.elapsed() < bound))
 }
 
 #[test]
