@@ -89,9 +89,12 @@ fn an_idle_transaction_does_not_keep_its_node_from_returning() -> anyhow::Result
     nodes[0].run(
         "CREATE TABLE t (id int PRIMARY KEY, n int) WITH (replicated); INSERT INTO t VALUES (1, 0)",
     )?;
+    nodes[0].run("CREATE TABLE other (id int) WITH (replicated)")?;
     let (writer, reader) = (cluster.session(3)?, cluster.session(3)?);
     writer.run("BEGIN; UPDATE t SET n = 1 WHERE id = 1")?;
     reader.run("BEGIN; TABLE t")?;
+    let locker = cluster.session(3)?;
+    locker.run("BEGIN; LOCK other")?;
     cluster.on_node("pause", 3)?;
     until(&nodes[0], "count(*) = 2 FROM shardman.nodes WHERE state = 'active'")?;
     nodes[0].run("UPDATE t SET n = 2 WHERE id = 1")?;
@@ -99,6 +102,7 @@ fn an_idle_transaction_does_not_keep_its_node_from_returning() -> anyhow::Result
 
     copies_are_equal_again(&nodes, "(1,2)")?;
     assert!(writer.run("COMMIT").is_err());
+    assert!(locker.run("COMMIT").is_err());
     assert_eq!(reader.integer("SELECT n FROM t")?, 2);
     Ok(())
 }

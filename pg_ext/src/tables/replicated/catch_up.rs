@@ -28,7 +28,8 @@ pub type OwnedCopy = (ReplicatedTable, String);
 /// Brings the copies of this node, which is down, up to date, proposes `command`, which makes it active, and lets
 /// writers go on when all others know. Does nothing if the home has changed meanwhile.
 pub fn catch_up(own: &Member, command: MetadataCommand) -> Result<(), Report> {
-    let (copies, active) = in_transaction(|| copies_and_sources(None, own))?;
+    let (copies, active) =
+        in_transaction(|| recovery::evict_blockers().and_then(|()| copies_and_sources(None, own)))?;
     let Some(home) = active.first().filter(|_| !copies.is_empty()) else {
         serving::note_return();
         return propose(command);
