@@ -18,6 +18,7 @@ use super::write::{Write, write};
 use super::write_from::write_from;
 use crate::router::levels::Levels;
 use crate::router::plan::{names_relation, row_marks};
+use crate::router::shape::check_grouped_sub_selects;
 
 /// What became of a statement.
 pub enum Rewritten {
@@ -47,8 +48,12 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
             let reason = "a view or policy reads a table in a schema that the user may not use";
             return Ok(Rewritten::No(Some(Report::not_supported(reason))));
         }
+        let levels = Levels::of(query);
+        if let Err(error) = check_grouped_sub_selects(&levels) {
+            return Ok(Rewritten::No(Some(refused(error)?)));
+        }
         let has_set_operation =
-            Levels::of(query).iter().any(|(_, level)| !(*level.query).setOperations.is_null());
+            levels.iter().any(|(_, level)| !(*level.query).setOperations.is_null());
         let mut refusal = None;
         if is_select {
             match split(query, Place::Single) {

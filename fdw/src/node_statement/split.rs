@@ -44,7 +44,7 @@ use crate::router::partition_key::KeyColumn;
 use crate::router::routed::Key;
 use crate::router::rows::from_first;
 use crate::router::security::Secured;
-use crate::router::shape::{check_level, check_range_table};
+use crate::router::shape::{check_grouped_sub_selects, check_level, check_range_table};
 
 /// The clauses of a query that can be cut in two. `send_whole` sends them all and repeats the last five
 /// here; `send_groups` and `send_rows` keep here all but the first two.
@@ -121,6 +121,7 @@ pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query
                     return Ok(outer);
                 }
                 let flat = flat.unwrap_or(query);
+                check_grouped_sub_selects(&Levels::of(flat))?;
                 let gathered = match is_open() && is_forced() {
                     true => None,
                     false => gather(flat)?,
@@ -401,8 +402,9 @@ unsafe fn send_groups(query: *mut Query) -> Option<Parts> {
         if !q.groupingSets.is_null() && lift.keys_from(0).iter().any(has_no_column) {
             return None;
         }
-        // Columns that come along by functional dependence are grouped by here, too.
-        if !q.groupingSets.is_null() && !lift.keys_from(given).is_empty() {
+        // Columns that come along by functional dependence are grouped by here, too. Others would split groups.
+        let may_add_keys = q.groupingSets.is_null() && !q.constraintDeps.is_null();
+        if !may_add_keys && !lift.keys_from(given).is_empty() {
             return None;
         }
         for (number, wanted) in lift.keys_from(given) {

@@ -36,11 +36,18 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
         if columns_made(level).into_iter().any(|column| loses_collation(column)) {
             return refuse("a column takes its collation from a parameter");
         }
-        // Other mentions of the expression have other parameters, and would not be null where it is left out.
-        let mut grouped = cells::<pg_sys::SortGroupClause>(q.groupClause)
-            .map(|it| pg_sys::get_sortgroupclause_expr(it, q.targetList));
-        if !q.groupingSets.is_null() && grouped.any(|it| has_parameter(it)) {
-            return refuse("a grouping set has a value that is computed here");
+        if !q.groupingSets.is_null() {
+            let keys = pg_sys::get_sortgrouplist_exprs(q.groupClause, q.targetList);
+            // Other mentions of the expression have other parameters, and would not be null where it is left out.
+            if has_parameter(keys.cast()) {
+                return refuse("a grouping set has a value that is computed here");
+            }
+            // Only their positions, which are not printed, tell such keys apart.
+            if pg_sys::list_length(pg_sys::list_concat_unique(std::ptr::null_mut(), keys))
+                < pg_sys::list_length(keys)
+            {
+                return refuse("its grouping sets have two equal outputs");
+            }
         }
         let entries = cells::<pg_sys::RangeTblEntry>(q.rtable).count() as i32;
         let relids = pg_sys::bms_add_range(std::ptr::null_mut(), 1, entries);

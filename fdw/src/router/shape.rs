@@ -183,12 +183,8 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
             return refuse("USING merges a column with a name like c1");
         }
         // A MERGE has no other plan.
-        if (*levels.level(0).query).commandType != CmdType::CMD_MERGE
-            && may_repeat_grouped_sub_select(&*query)
-        {
-            return refuse(
-                "it groups by a sub-select, whose repetitions would get other parameters",
-            );
+        if at == 0 && (*query).commandType != CmdType::CMD_MERGE {
+            check_grouped_sub_selects(levels)?;
         }
         let command = (*query).commandType;
         let is_insert = command == CmdType::CMD_INSERT;
@@ -254,15 +250,20 @@ pub unsafe fn check_range_table(levels: &Levels, at: usize, tables: &[Table]) ->
     }
 }
 
-/// Whether a grouping key has a sub-select, and another output or HAVING has one, too.
-unsafe fn may_repeat_grouped_sub_select(query: &pg_sys::Query) -> bool {
+/// Refuses a statement that may repeat a grouping key with a sub-select. Rewrites would make the repetitions differ.
+///
+/// # Safety
+/// The statement of `levels` is still valid.
+pub unsafe fn check_grouped_sub_selects(levels: &Levels) -> Result<(), Error> {
     // SAFETY: the clauses of a valid query refer to its target list.
-    unsafe {
+    let may_repeat = levels.iter().any(|(_, level)| unsafe {
+        let query = &*level.query;
         let keys = pg_sys::get_sortgrouplist_exprs(query.groupClause, query.targetList);
         let above = cells::<Node>(query.targetList).chain([query.havingQual]);
         pg_sys::checkExprHasSubLink(keys.cast())
             && above.filter(|it| pg_sys::checkExprHasSubLink(*it)).count() > 1
-    }
+    });
+    if may_repeat { refuse("it groups by a sub-select and may repeat it") } else { Ok(()) }
 }
 
 /// Whether a sample is made of the same share of each partition, and the share is written in the

@@ -427,6 +427,30 @@ fn a_repeated_grouping_key_is_recognised_on_other_nodes() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_repeated_sub_select_does_not_split_groups() -> anyhow::Result<()> {
+    let key = "a IN (SELECT a FROM u WHERE a < 2)";
+    compare_after(
+        &format!("CREATE VIEW flagged AS SELECT k, {key} AS flag FROM t"),
+        &[
+            &format!("SELECT NOT ({key}), count(*) FROM t GROUP BY {key} ORDER BY 1"),
+            &format!("SELECT count(*) FROM t GROUP BY {key} HAVING {key} AND count(*) > 5"),
+            &format!("SELECT k, NOT ({key}), count(*) FROM t GROUP BY k, {key} ORDER BY 1, 2"),
+            &format!("INSERT INTO t SELECT k, ({key})::int FROM t GROUP BY k, {key}"),
+            "SELECT NOT flag, count(*) FROM flagged GROUP BY flag ORDER BY 1",
+            "SELECT k, NOT flag, count(*) FROM flagged GROUP BY k, flag ORDER BY 1, 2",
+        ],
+    )
+}
+
+#[test]
+fn grouping_sets_tell_equal_outputs_apart_by_position() -> anyhow::Result<()> {
+    let [one, all] = ["k = 3", "true"].map(|filter| {
+        format!("SELECT count(*), count(y) FROM (SELECT a, a FROM t WHERE {filter} GROUP BY DISTINCT ROLLUP (1, 2)) AS g (x, y)")
+    });
+    compare_after("ANALYZE t", &[&one, &all])
+}
+
+#[test]
 fn row_security_holds_within_a_join_that_has_an_alias() -> anyhow::Result<()> {
     compare_after(
         "CREATE POLICY visible ON t USING (a > 1); ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",

@@ -198,6 +198,9 @@ impl Draw<'_> {
             Some(rows) if self.prng.one_in(4) == is_grouped => {
                 self.aggregate(field, scope.over(rows))
             }
+            _ if field.kind == Kind::Boolean && self.nests(4) => {
+                self.one_of(SUB_SELECT_TESTS, field, scope)
+            }
             _ if self.nests(20) => self.single_row(&[field], &scope.nested()),
             _ if self.sometimes() => self.operation(field, scope),
             _ => {

@@ -112,7 +112,7 @@ impl Draw<'_> {
             let may_be_constant =
                 rows.row_key.is_none() || ["WHERE", "JOIN"].iter().any(|it| clauses.contains(it));
             let has_sets = self.sometimes();
-            clauses += &self.group(&mut rows, has_sets);
+            clauses += &self.group(fields, &mut rows, has_sets);
             if has_sets && may_be_constant {
                 return format!("SELECT {}{clauses}", self.outputs(fields, &rows));
             }
@@ -156,10 +156,10 @@ impl Draw<'_> {
     }
 
     /// GROUP BY and HAVING. `rows` becomes the scope of the groups.
-    fn group(&mut self, rows: &mut Scope, has_sets: bool) -> String {
+    fn group(&mut self, outputs: &[Field], rows: &mut Scope, has_sets: bool) -> String {
         let mut keys = Vec::new();
         for _ in 0..*self.prng.pick(&[0, 1, 1, 1, 2, 2]) {
-            let field = self.field();
+            let field = if self.prng.one_in(2) { *self.prng.pick(outputs) } else { self.field() };
             let key = if has_sets {
                 self.column_like(&rows.own, field)
             } else {
