@@ -57,7 +57,7 @@ unsafe fn list_column_names(entry: *mut RangeTblEntry) {
     }
 }
 
-/// Folds constant sort and grouping keys, since `ORDER BY (- 6)` would mean an output. Also removes the domain from
+/// Folds negated sort and grouping keys, since `ORDER BY (- 6)` would mean an output. Also removes the domain from
 /// values that were read first: the other node may lack it, or would check them again.
 unsafe fn adapt_outputs(query: *mut Query) {
     // SAFETY: the cast follows the tag; the query is the caller's own copy.
@@ -77,7 +77,9 @@ unsafe fn adapt_outputs(query: *mut Query) {
         let keys = cells::<TargetEntry>((*query).targetList);
         for entry in keys.filter(|entry| (**entry).ressortgroupref != 0) {
             let expression: *mut Node = (*entry).expr.cast();
-            if (*expression).type_ == NodeTag::T_OpExpr {
+            if (*expression).type_ == NodeTag::T_OpExpr
+                && pg_sys::list_length((*expression.cast::<pg_sys::OpExpr>()).args) == 1
+            {
                 let folded = pg_sys::eval_const_expressions(null_mut(), expression);
                 if (*folded).type_ == NodeTag::T_Const {
                     (*entry).expr = folded.cast();

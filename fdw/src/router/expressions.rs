@@ -36,17 +36,17 @@ pub unsafe fn check_expressions(level: &Level) -> Result<(), Error> {
         if columns_made(level).into_iter().any(|column| loses_collation(column)) {
             return refuse("a column takes its collation from a parameter");
         }
-        if !q.groupingSets.is_null() {
-            let keys = pg_sys::get_sortgrouplist_exprs(q.groupClause, q.targetList);
+        let keys = pg_sys::get_sortgrouplist_exprs(q.groupClause, q.targetList);
+        for key in cells::<Node>(keys).filter(|_| !q.groupingSets.is_null()) {
             // Other mentions of the expression have other parameters, and would not be null where it is left out.
-            if has_parameter(keys.cast()) {
+            if has_parameter(key) {
                 return refuse("a grouping set has a value that is computed here");
             }
-            // Only their positions, which are not printed, tell such keys apart.
-            if pg_sys::list_length(pg_sys::list_concat_unique(std::ptr::null_mut(), keys))
-                < pg_sys::list_length(keys)
-            {
-                return refuse("its grouping sets have two equal outputs");
+            // The printed key means the first output that equals it, and a constant one may be folded before.
+            let outputs = cells::<pg_sys::TargetEntry>(q.targetList);
+            let equal = outputs.filter(|it| pg_sys::equal((**it).expr.cast(), key.cast()));
+            if equal.count() > 1 || !pg_sys::contain_vars_of_level(key, 0) {
+                return refuse("a key of its grouping sets could be taken for another output");
             }
         }
         let entries = cells::<pg_sys::RangeTblEntry>(q.rtable).count() as i32;

@@ -447,7 +447,13 @@ fn grouping_sets_tell_equal_outputs_apart_by_position() -> anyhow::Result<()> {
     let [one, all] = ["k = 3", "true"].map(|filter| {
         format!("SELECT count(*), count(y) FROM (SELECT a, a FROM t WHERE {filter} GROUP BY DISTINCT ROLLUP (1, 2)) AS g (x, y)")
     });
-    compare_after("ANALYZE t", &[&one, &all])
+    let constants = [
+        "SELECT count(*), count(y) FROM (SELECT 1 + 1, 2 + 0 FROM t WHERE k = 3 GROUP BY DISTINCT CUBE (1, 2, a)) AS g (x, y)",
+        "SELECT count(x), count(y) FROM (SELECT 'a' AS x, 'a' AS y FROM t WHERE k = 3 GROUP BY ROLLUP (y, a)) AS g",
+        "SELECT 1 + 1, GROUPING(1 + 1) FROM t WHERE k = 3 GROUP BY ROLLUP (1 + 1) ORDER BY 2",
+        "SELECT 1 + 1, GROUPING(1 + 1) FROM t WHERE k = 3 GROUP BY 1 + 1",
+    ];
+    compare_after("ANALYZE t", &[&[one.as_str(), &all], &constants[..]].concat())
 }
 
 #[test]
