@@ -25,6 +25,15 @@ pub fn parameter(
     }
 }
 
+/// Makes a constant of an integer or OID type.
+pub fn number_const(kind: pg_sys::Oid, value: impl Into<pg_sys::Datum>) -> *mut Node {
+    // SAFETY: the constant is marked as passed by value, so its datum is not copied or read as a pointer.
+    unsafe {
+        let length = pg_sys::get_typlen(kind).into();
+        pg_sys::makeConst(kind, -1, pg_sys::InvalidOid, length, value.into(), false, true).cast()
+    }
+}
+
 /// How often `$number` stands in a query.
 ///
 /// # Safety

@@ -8,7 +8,7 @@ use std::ffi::CStr;
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, list_of};
-use pg::nodes::{column_like, make_node};
+use pg::nodes::{column_like, make_node, number_const};
 use pg::strings::string_node;
 use pg::walk::{Step, any, replace_nodes, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, OpExpr, Query, RTEKind, RangeTblEntry, SubLink};
@@ -252,11 +252,9 @@ impl Groups {
             if !counts {
                 return column;
             }
-            let (none, int8) = (pg_sys::InvalidOid, pg_sys::INT8OID);
-            let zero = pg_sys::makeConst(int8, -1, none, 8, pg_sys::Datum::from(0), false, true);
             let filled: *mut pg_sys::CoalesceExpr = make_node(NodeTag::T_CoalesceExpr);
-            (*filled).coalescetype = int8;
-            (*filled).args = list_of([column, zero.cast()]);
+            (*filled).coalescetype = pg_sys::INT8OID;
+            (*filled).args = list_of([column, number_const(pg_sys::INT8OID, 0)]);
             (*filled).location = -1;
             filled.cast()
         }

@@ -29,8 +29,7 @@ use crate::router::column_names::has_join_alias;
 use crate::router::column_ref::{ColumnRef, OwnColumn, repointed};
 use crate::router::rows::{select_from, subquery_entry};
 
-/// The clauses that a query may have. They all work on the rows that FROM and WHERE produce, and
-/// those stay the same.
+/// The clauses that a query may have besides those that shape its result: the rows of FROM and WHERE stay the same.
 const HANDLED: &[Clause] = &[
     Clause::Update,
     Clause::Delete,
@@ -39,18 +38,6 @@ const HANDLED: &[Clause] = &[
     Clause::With,
     Clause::RecursiveWith,
     Clause::SubSelect,
-    Clause::Aggregate,
-    Clause::GroupBy,
-    Clause::GroupingSets,
-    Clause::Having,
-    Clause::FunctionalDependency,
-    Clause::Window,
-    Clause::SetReturning,
-    Clause::Distinct,
-    Clause::DistinctOn,
-    Clause::OrderBy,
-    Clause::Limit,
-    Clause::WithTies,
 ];
 
 /// Rewrites such sub-selects so that the nodes are asked once. Returns whether any was rewritten.
@@ -62,7 +49,7 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
     unsafe {
         let q = &mut *query;
         let clauses = Clauses::of_query(q);
-        if !clauses.has(Clause::SubSelect) || !clauses.are_among(HANDLED) {
+        if !clauses.has(Clause::SubSelect) || !clauses.shape_result_or_are_among(HANDLED) {
             return Ok(false);
         }
         let mut items = cells::<Node>((*q.jointree).fromlist).peekable();

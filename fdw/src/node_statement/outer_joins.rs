@@ -26,25 +26,8 @@ use crate::router::rows::{put_subquery, select_from};
 use crate::router::security::is_always_there;
 use crate::router::shape::OWN_COPIES;
 
-/// The clauses that a query may have. They all work on the rows that FROM and WHERE produce, and
-/// those stay the same.
-const HANDLED: &[Clause] = &[
-    Clause::With,
-    Clause::RecursiveWith,
-    Clause::SubSelect,
-    Clause::Aggregate,
-    Clause::GroupBy,
-    Clause::GroupingSets,
-    Clause::Having,
-    Clause::FunctionalDependency,
-    Clause::Window,
-    Clause::SetReturning,
-    Clause::Distinct,
-    Clause::DistinctOn,
-    Clause::OrderBy,
-    Clause::Limit,
-    Clause::WithTies,
-];
+/// The clauses that a query may have besides those that shape its result: the rows of FROM and WHERE stay the same.
+const HANDLED: &[Clause] = &[Clause::With, Clause::RecursiveWith, Clause::SubSelect];
 
 /// One table of an outer join, and what its rows may be left out for.
 struct Joined {
@@ -61,7 +44,9 @@ struct Joined {
 pub unsafe fn read_apart(query: *mut Query) -> Result<bool, Error> {
     // SAFETY: `query` is the caller's own copy of a valid SELECT.
     unsafe {
-        if (*query).jointree.is_null() || !Clauses::of_query(&*query).are_among(HANDLED) {
+        if (*query).jointree.is_null()
+            || !Clauses::of_query(&*query).shape_result_or_are_among(HANDLED)
+        {
             return Ok(false);
         }
         let mut joined = Vec::new();

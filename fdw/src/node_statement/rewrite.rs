@@ -4,6 +4,7 @@
 use std::ffi::c_void;
 
 use pg::lists::cells;
+use pg::nodes::number_const;
 use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLinkType};
 
@@ -144,12 +145,6 @@ pub unsafe fn depend_on(planned: *mut pg_sys::PlannedStmt, query: *mut Query) {
     }
 }
 
-fn one_row() -> *mut Node {
-    let (none, one) = (pg_sys::InvalidOid, pg_sys::Datum::from(1i64));
-    // SAFETY: the call takes no pointer, and only allocates a node.
-    unsafe { pg_sys::makeConst(pg_sys::INT8OID, -1, none, 8, one, false, true).cast() }
-}
-
 struct Inner {
     has_changed: bool,
     /// Whether PostgreSQL may need whole rows for a recheck, which a fragment cannot provide.
@@ -251,7 +246,7 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                 SubLinkType::EXISTS_SUBLINK => {
                     let is_alone = !refers_to_outer_query(query);
                     if is_alone && (*query).limitCount.is_null() {
-                        (*query).limitCount = one_row();
+                        (*query).limitCount = number_const(pg_sys::INT8OID, 1);
                     }
                     is_alone
                 }

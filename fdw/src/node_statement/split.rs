@@ -8,7 +8,7 @@ use cluster::TableId;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::{cells, entry_at};
-use pg::nodes::{column_like, make_node};
+use pg::nodes::{column_like, make_node, number_const};
 use pg::strings::string_node;
 use pgrx::pg_sys::{
     self, Aggref, CmdType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry, SortGroupClause,
@@ -46,24 +46,9 @@ use crate::router::rows::from_first;
 use crate::router::security::Secured;
 use crate::router::shape::{check_grouped_sub_selects, check_level, check_range_table};
 
-/// The clauses of a query that can be cut in two. `send_whole` sends them all and repeats the last five
-/// here; `send_groups` and `send_rows` keep here all but the first two.
-const DIVIDED: &[Clause] = &[
-    Clause::With,
-    Clause::SubSelect,
-    Clause::Aggregate,
-    Clause::GroupBy,
-    Clause::GroupingSets,
-    Clause::Having,
-    Clause::FunctionalDependency,
-    Clause::Window,
-    Clause::SetReturning,
-    Clause::Distinct,
-    Clause::DistinctOn,
-    Clause::OrderBy,
-    Clause::Limit,
-    Clause::WithTies,
-];
+/// The clauses that a query that is cut in two always sends. Of those that shape its result, `send_whole` sends all and
+/// repeats DISTINCT, ORDER BY and LIMIT here; `send_groups` and `send_rows` keep them here.
+const DIVIDED: &[Clause] = &[Clause::With, Clause::SubSelect];
 
 /// A split query: the fragment as this node runs it and as it is sent to the others, and the query above it.
 struct Parts {
@@ -190,7 +175,7 @@ unsafe fn split_colocated(
         }
         let apart = Apart::of_select(&levels, &divided)?;
         let clauses = Clauses::of_query(&*query);
-        if !clauses.are_among(DIVIDED) {
+        if !clauses.shape_result_or_are_among(DIVIDED) {
             return refuse("it has a clause that cannot be divided among the nodes");
         }
         let (key, is_list) = apart.key_values();
@@ -333,12 +318,9 @@ unsafe fn first_rows(query: *const Query) -> *mut Node {
         };
         let sum = [numeric(count), numeric(offset)];
         let sum = call(pg_sys::F_NUMERIC_ADD, pg_sys::NUMERICOID, &sum);
-        let largest = pg_sys::Datum::from(i64::MAX);
-        let (none, int8) = (pg_sys::InvalidOid, pg_sys::INT8OID);
-        let largest = pg_sys::makeConst(int8, -1, none, 8, largest, false, true).cast();
-        let both = [sum, numeric(largest)];
+        let both = [sum, numeric(number_const(pg_sys::INT8OID, i64::MAX))];
         let smaller = call(pg_sys::F_NUMERIC_SMALLER, pg_sys::NUMERICOID, &both);
-        let bounded = call(pg_sys::F_INT8_NUMERIC, int8, &[smaller]);
+        let bounded = call(pg_sys::F_INT8_NUMERIC, pg_sys::INT8OID, &[smaller]);
         pg_sys::eval_const_expressions(null_mut(), bounded)
     }
 }

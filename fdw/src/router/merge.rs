@@ -12,7 +12,7 @@ use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use pg::lists::{cells, entry_at, list_of, oids};
-use pg::nodes::type_of;
+use pg::nodes::{number_const, type_of};
 use pg::strings::string_node;
 use pg::{Error, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, TargetEntry};
@@ -319,9 +319,9 @@ unsafe fn cut(
         let (select, inner) = select_from_source(query, source);
         let mut arguments: *mut pg_sys::List = null_mut();
         let mut add = |node: *mut Node| arguments = pg_sys::lappend(arguments, node.cast());
-        add(constant(pg_sys::REGCLASSOID, pg_sys::Datum::from(relid)));
-        add(constant(pg_sys::INT4OID, pg_sys::Datum::from(partitions(relid)? as i32)));
-        let partition = constant(pg_sys::INT4OID, pg_sys::Datum::from(0));
+        add(number_const(pg_sys::REGCLASSOID, relid));
+        add(number_const(pg_sys::INT4OID, partitions(relid)? as i32));
+        let partition = number_const(pg_sys::INT4OID, 0);
         add(partition);
         for (column, key) in columns.iter().zip(keys) {
             let (kind, modifier, collation) = key.kind;
@@ -372,11 +372,6 @@ pub(super) unsafe fn add_columns_of(select: *mut Query, inner: *mut RangeTblEntr
         }
         count
     }
-}
-
-unsafe fn constant(kind: pg_sys::Oid, value: pg_sys::Datum) -> *mut Node {
-    // SAFETY: `kind` is a type of four bytes that is passed by value.
-    unsafe { pg_sys::makeConst(kind, -1, pg_sys::InvalidOid, 4, value, false, true).cast() }
 }
 
 /// Adds a column to what a subquery that stands for a table returns.

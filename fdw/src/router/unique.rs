@@ -6,7 +6,9 @@
 #![allow(unsafe_code)]
 
 use pg::Report;
-use pgrx::pg_sys::{self, Datum, Node, Oid};
+use pg::lists::list_of;
+use pg::nodes::number_const;
+use pgrx::pg_sys::{self, Node, Oid};
 
 use super::column_pins::{ColumnPins, constant};
 use super::keys::KeyPart;
@@ -86,29 +88,19 @@ unsafe fn lookup_call(
     relid: Oid,
     column: &KeyColumn,
 ) -> Option<KeyPart> {
-    const OID_SIZE: i32 = size_of::<Oid>() as i32;
-    const NONE: Oid = pg_sys::InvalidOid;
     // SAFETY: expressions of a statement, of which copies are made; guarded calls that make nodes.
     unsafe {
-        let number = |kind, value| {
-            pg_sys::makeConst(kind, -1, NONE, OID_SIZE, value, false, true).cast::<Node>()
-        };
-        let which = [
-            number(pg_sys::OIDOID, Datum::from(key.kept_in)),
-            number(pg_sys::INT4OID, Datum::from(place)),
-        ];
+        let which =
+            [number_const(pg_sys::OIDOID, key.kept_in), number_const(pg_sys::INT4OID, place)];
         let copies = values.iter().map(|value| pg_sys::copyObjectImpl((*value).cast()).cast());
-        let arguments = which
-            .into_iter()
-            .chain(copies)
-            .fold(std::ptr::null_mut(), |list, it| pg_sys::lappend(list, it.cast()));
+        let arguments = list_of(which.into_iter().chain(copies));
         let kind = pg_sys::getBaseType(pg_sys::get_atttype(relid, column.attribute));
         let call = pg_sys::makeFuncExpr(
             key.finder,
             kind,
             arguments,
             column.collation,
-            NONE,
+            pg_sys::InvalidOid,
             pg_sys::CoercionForm::COERCE_EXPLICIT_CALL,
         );
         let found = constant(call.cast(), column)?;

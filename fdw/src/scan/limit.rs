@@ -4,8 +4,8 @@
 use std::ptr::null_mut;
 
 use pg::compat::{Clause, Clauses};
-use pg::nodes::depends_on_rows;
 use pg::nodes::make_node;
+use pg::nodes::{depends_on_rows, number_const};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::rescans::plan_writes;
@@ -131,15 +131,7 @@ unsafe fn capped(node: *mut pg_sys::Node) -> Option<*mut pg_sys::Node> {
         {
             return None;
         }
-        let all = pg_sys::makeConst(
-            pg_sys::INT8OID,
-            -1,
-            pg_sys::InvalidOid,
-            size_of::<i64>() as i32,
-            pg_sys::Datum::from(ALL_ROWS),
-            false,
-            true,
-        );
+        let all = number_const(pg_sys::INT8OID, ALL_ROWS);
         let least: *mut pg_sys::MinMaxExpr = make_node(NodeTag::T_MinMaxExpr);
         (*least).minmaxtype = pg_sys::INT8OID;
         (*least).op = pg_sys::MinMaxOp::IS_LEAST;

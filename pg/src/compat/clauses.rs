@@ -341,6 +341,14 @@ impl Clauses {
         self.all(|clause| handled.contains(&clause))
     }
 
+    /// Whether each clause is `handled`, or only groups, projects, sorts or limits the rows of FROM and WHERE.
+    pub fn shape_result_or_are_among(&self, handled: &[Clause]) -> bool {
+        use Clause::*;
+        let grouping = [Aggregate, GroupBy, GroupingSets, Having, FunctionalDependency];
+        let output = [Window, SetReturning, Distinct, DistinctOn, OrderBy, Limit, WithTies];
+        self.all(|it| grouping.contains(&it) || output.contains(&it) || handled.contains(&it))
+    }
+
     /// Whether the caller handles each clause, where that depends on more than its kind.
     pub fn all(&self, is_handled: impl FnMut(Clause) -> bool) -> bool {
         self.0.iter().copied().all(is_handled)

@@ -9,6 +9,7 @@ use cluster::NodeId;
 use pg::attributes::attributes;
 use pg::compat::copy_datum;
 use pg::lists::cells;
+use pg::nodes::number_const;
 use pg::strings::text_of;
 use pg::{Error, Report};
 use pgrx::{PgMemoryContexts, pg_sys};
@@ -213,9 +214,7 @@ impl Running {
         unsafe {
             let query: *mut pg_sys::Query =
                 pg_sys::copyObjectImpl(self.claim.candidates.cast()).cast();
-            let (kind, none) = (pg_sys::INT8OID, pg_sys::InvalidOid);
-            let limit = pg_sys::Datum::from(self.limit as i64);
-            (*query).limitCount = pg_sys::makeConst(kind, -1, none, 8, limit, false, true).cast();
+            (*query).limitCount = number_const(pg_sys::INT8OID, self.limit);
             let parameters = if is_for_any { null_mut() } else { parameters };
             Ok(Step::Plan { query, parameters })
         }

@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use cluster::TableId;
 use pg::lists::{cells, entry_at, int_list, list_of};
-use pg::nodes::{make_node, parameter, type_of};
+use pg::nodes::{make_node, number_const, parameter, type_of};
 use pg::strings::{string_node, text_of};
 use pg::syscache;
 use pgrx::pg_sys::{self, Aggref, CmdType, Node, NodeTag, Query, RangeTblEntry, TargetEntry};
@@ -80,14 +80,11 @@ pub fn beginning(group: TableId) -> Option<*mut Query> {
     let function = functions::begin_exchange()?;
     // SAFETY: only nodes that are allocated here are written.
     unsafe {
-        let (int8, none) = (pg_sys::INT8OID, pg_sys::InvalidOid);
-        let group = pg_sys::Datum::from(group.0 as i64);
-        let group = pg_sys::makeConst(int8, -1, none, 8, group, false, true);
         let select: *mut Query = make_node(NodeTag::T_Query);
         (*select).commandType = CmdType::CMD_SELECT;
         (*select).canSetTag = true;
         (*select).jointree = pg_sys::makeFromExpr(null_mut(), null_mut());
-        add(select, call(function, TEXT.0, [group.cast()]).cast());
+        add(select, call(function, TEXT.0, [number_const(pg_sys::INT8OID, group.0)]).cast());
         Some(select)
     }
 }
@@ -123,11 +120,8 @@ unsafe fn text(value: &str) -> *mut Node {
     }
 }
 
-unsafe fn number(value: i32) -> *mut Node {
-    let none = pg_sys::InvalidOid;
-    let value = pg_sys::Datum::from(value);
-    // SAFETY: an int4 is four bytes long and passed by value.
-    unsafe { pg_sys::makeConst(pg_sys::INT4OID, -1, none, 4, value, false, true).cast() }
+fn number(value: i32) -> *mut Node {
+    number_const(pg_sys::INT4OID, value)
 }
 
 /// Builds an aggregating `SELECT FROM (query)` that has no outputs yet.

@@ -4,6 +4,7 @@
 #![allow(unsafe_code)]
 
 use pg::lists::list_of;
+use pg::nodes::number_const;
 use pg::walk::{any, replace_in_tree, walk_tree};
 use pg::{OrRaise, Report};
 use pgrx::pg_sys::{Node, NodeTag};
@@ -57,15 +58,7 @@ pub fn identity_call(
     };
     // SAFETY: nodes made in the current memory context; guarded.
     unsafe {
-        let argument = pg_sys::makeConst(
-            pg_sys::REGCLASSOID,
-            -1,
-            pg_sys::InvalidOid,
-            size_of::<pg_sys::Oid>() as i32,
-            pg_sys::Datum::from(sequence),
-            false,
-            true,
-        );
+        let argument = number_const(pg_sys::REGCLASSOID, sequence);
         let call = make_call(ours, pg_sys::INT8OID, list_of([argument]));
         (*call.cast::<pg_sys::FuncExpr>()).inputcollid = IDENTITY;
         Ok(Some(cast.map_or(call, |cast| make_call(cast.into(), type_oid, list_of([call])))))

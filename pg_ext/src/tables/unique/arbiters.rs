@@ -16,6 +16,7 @@ use fdw::OwnColumn;
 use pg::Report;
 use pg::compat::attributes;
 use pg::lists::{cells, entry_at, list_of, oids};
+use pg::nodes::number_const;
 use pg::walk::{Step, walk_levels};
 use pgrx::PgRelation;
 use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetEntry};
@@ -73,8 +74,7 @@ unsafe fn arbitrate_insert(
         check(query, &table, &keys, changed)?;
         let numbers = [first.rel.to_u32(), action_of(query, &table, first, upserted) as u32];
         let numbers = numbers.into_iter().chain(keys.iter().map(|key| key.index.to_u32()));
-        let constant =
-            |it: u32| pg_sys::makeConst(pg_sys::OIDOID, -1, InvalidOid, 4, it.into(), false, true);
+        let constant = |it: u32| number_const(pg_sys::OIDOID, it);
         let place = wrap_source(query, proposed_row(query, &table).cast());
         let row = || row_at(&table, place);
         let arguments = pg_sys::lcons(row().cast(), list_of(numbers.map(constant)));
