@@ -1,5 +1,6 @@
 //! The objects that depend on a table which is about to be replaced.
 
+use cluster::ddl::NodeCommand;
 use cluster::sql_text::literal;
 use pg::guc::with_settings;
 use pg::relation::{printed_name, qualified_name};
@@ -8,7 +9,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::{self, ActingAs, check_printable_views, queries};
 use crate::schema_change::dependencies::always;
-use crate::schema_change::send::provide_elsewhere;
+use crate::schema_change::send::{provide_elsewhere, send_to_all};
 
 /// A foreign key to a replaced table from one that is not replaced.
 pub struct Referencing {
@@ -26,6 +27,9 @@ pub fn hold_definitions(rels: &[pg_sys::Oid]) -> Result<(), Report> {
         for sequence in catalog::owned_sequences(*rel)? {
             // This is the lock of ALTER SEQUENCE.
             locks::lock_relation(sequence, pg_sys::ShareRowExclusiveLock);
+            if let Some(managed) = catalog::registry()?.sequence(sequence) {
+                send_to_all(&NodeCommand::LockSequence { sequence: managed.id })?;
+            }
         }
     }
     queries::write_pinned(

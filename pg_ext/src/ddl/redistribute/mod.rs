@@ -226,6 +226,7 @@ fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     let _acting = ActingAs::client(tables.owner);
     // Others can read them until the new ones take their places.
     tables.lock_writers_out()?;
+    dependents::hold_definitions(&tables.rels)?;
     let made = tables.create()?;
     for it in &made {
         it.open.iter().chain([&it.copy]).chain(&it.indexes).try_for_each(|sql| run(sql))?;

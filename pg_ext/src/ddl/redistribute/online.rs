@@ -27,6 +27,7 @@ use crate::catalog::distribution_key::is_whole;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{ActingAs, ShardedTable, queries, registry, replica_levels};
+use crate::ddl::common::dependents::hold_definitions;
 use crate::ddl::common::in_use::{OwnJob, changes_in};
 use crate::ha::replicas;
 use crate::jobs;
@@ -144,6 +145,9 @@ impl<'a> Online<'a> {
         tables.redirect_views()?;
         tables.lock_all_out()?;
         let since = Instant::now();
+        // A transaction that the locks have waited for may have created another view.
+        tables.redirect_views()?;
+        hold_definitions(&tables.rels)?;
         self.check_shape(shape)?;
         if foreign_keys::valid(tables.rels.clone())?.iter().any(|key| !keys.contains(key)) {
             return Err(self.altered());

@@ -221,8 +221,8 @@ impl<'a> Rebuild<'a> {
         Ok(Spi::run(&format!("CREATE SCHEMA {} AUTHORIZATION {owner}", self.schema))?)
     }
 
-    /// Has the views of the present tables read the new ones, on each node. Others must not be locked out of the
-    /// tables yet: a session that reads a view locks it first.
+    /// Has the views of the present tables read the new ones, on each node. The first call comes before others are
+    /// locked out of the tables, because a session that reads a view locks it first.
     pub fn redirect_views(&self) -> Result<(), Report> {
         self.rels.iter().try_for_each(|rel| {
             let present = definition(*rel)?;

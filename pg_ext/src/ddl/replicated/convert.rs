@@ -111,15 +111,13 @@ fn replicate_one(rel: pg_sys::Oid, log: Option<RowLogId>) -> Result<(), Report> 
     Ok(())
 }
 
-/// Makes the sequences of a table's columns managed ones, which continue at their current positions.
+/// Makes the locked sequences of a table's columns managed ones, which continue at their current positions.
 fn share_sequences(rel: pg_sys::Oid) -> Result<(), Report> {
     let known = registry()?;
     for sequence in owned_sequences(rel)? {
         if known.sequence(sequence).is_some() {
             continue;
         }
-        // nextval() takes a lock that waits for this one.
-        locks::lock_relation(sequence, pg_sys::ShareRowExclusiveLock);
         let definition = future_definition_of_sequence(sequence)?;
         let SequenceDefinition { sequence_id, first, block_size, .. } = definition;
         register_sequence(sequence, sequence_id, first, block_size)?;

@@ -42,7 +42,7 @@ fn nextval(rel: pg_sys::Oid, fcinfo: pg_sys::FunctionCallInfo) -> i64 {
 }
 
 fn next_value(rel: pg_sys::Oid, checks_permissions: bool) -> Result<i64, Report> {
-    lock(rel);
+    lock(rel)?;
     let known = registry()?;
     let Some(sequence) = known.sequence(rel) else { return Ok(native(rel, checks_permissions)) };
     let next = || native(rel, checks_permissions);
@@ -130,11 +130,12 @@ fn native(rel: pg_sys::Oid, checks_permissions: bool) -> i64 {
 /// Takes the lock that PostgreSQL's nextval takes itself, once a transaction: it must not be awaited under a
 /// lightweight lock. It conflicts with ALTER and DROP.
 #[allow(unsafe_code)]
-fn lock(rel: pg_sys::Oid) {
+pub fn lock(rel: pg_sys::Oid) -> Result<(), Report> {
     let mine = (rel, compat::local_transaction_id());
     if LOCKED.get() == mine {
-        return;
+        return Ok(());
     }
+    let name = relation_name(rel);
     // SAFETY: any OID can be locked. The transaction keeps the lock, as `LOCKED` has it, when a savepoint is rolled
     // back; an abort brings the owner back.
     unsafe {
@@ -143,7 +144,16 @@ fn lock(rel: pg_sys::Oid) {
         pg_sys::LockRelationOid(rel, pg_sys::RowExclusiveLock as i32);
         pg_sys::CurrentResourceOwner = owner;
     }
+    if !name.is_empty() && pg::syscache::relation_kind(rel) == 0 {
+        let code = PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE;
+        return Err(Report::new(
+            code,
+            format!("sequence {name} was dropped or replaced meanwhile"),
+        )
+        .hint("Retry the transaction."));
+    }
     LOCKED.set(mine);
+    Ok(())
 }
 
 /// Fails like PostgreSQL's own functions unless the user has one of `privileges` on a sequence.

@@ -1,13 +1,12 @@
 //! `setval` of a managed sequence: every node continues from the new value.
 
 use cluster::metadata::{MetadataCommand, SequenceBlock};
-use pg::locks::lock_relation;
 use pg::syscache::relation_name;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use super::bounds::bounds_of;
-use super::draw::{check_privileges, propose, set_as_owner, set_native};
+use super::draw::{check_privileges, lock, propose, set_as_owner, set_native};
 use super::{blocks, forget};
 use crate::catalog::{ManagedSequence, registry};
 
@@ -24,7 +23,7 @@ fn setval_is_called(rel: pg_sys::Oid, value: i64, is_called: bool) -> i64 {
 }
 
 fn set(rel: pg_sys::Oid, value: i64, is_called: bool) -> Result<i64, Report> {
-    lock_relation(rel, pg_sys::RowExclusiveLock);
+    lock(rel)?;
     let known = registry()?;
     match known.sequence(rel) {
         Some(sequence) => set_managed(sequence, value, is_called)?,
