@@ -438,7 +438,7 @@ fn wait_until_joined() -> Result<(), Report> {
 
 /// Fails on a server that was removed from its cluster, or is a restored copy of a node.
 pub fn check_membership() -> Result<(), Report> {
-    if serving() == Serving::Yes {
+    if serving() == Serving::Yes && has_lease() {
         return Ok(());
     }
     // For any other problem with the log, the caller reports that the node does not serve.

@@ -89,6 +89,6 @@ pub fn standby_names() -> String {
 }
 
 /// Whether `synchronous_standby_names` has a value that the supervisor has set.
-pub(super) fn are_named_by_supervisor() -> bool {
+pub fn are_named_by_supervisor() -> bool {
     is_ours(&standby_names())
 }

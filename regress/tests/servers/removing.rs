@@ -6,6 +6,7 @@ use std::time::Duration;
 use regress::{Session, TestCluster, eventually, key_on_node};
 
 use crate::twins::are_refused;
+use crate::waiting::until;
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -325,4 +326,50 @@ fn a_member_that_is_down_is_not_added_again() -> anyhow::Result<()> {
     assert!(refusal.message().contains("already"), "{refusal}");
     cluster.superuser(3)?.run("DROP TABLE u")?;
     becomes("active")
+}
+
+#[test]
+fn a_removed_server_does_not_wait_for_its_former_replicas() -> anyhow::Result<()> {
+    for fault in [Some(("kill", "start")), Some(("pause", "resume")), None] {
+        let cluster = TestCluster::up(3)?;
+        let (one, removed) = (cluster.superuser(1)?, cluster.member_id(3)?);
+        cluster.session(1)?.run(
+            "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3, replicas = 1)",
+        )?;
+        until(&one, "count(*) = 3 FROM shardman.replicas WHERE in_sync")?;
+        if let Some((begin, _)) = fault {
+            cluster.on_node(begin, 3)?;
+            until(&one, &format!("count(*) = 0 FROM shardman.parts WHERE node_id = {removed}"))?;
+        } else {
+            one.run(&format!("SELECT shardman.wait_cmd(shardman.drain_node({removed}, true))"))?;
+        }
+        assert_ne!(remove(&one, &format!("{removed}, force => true"))?.0, "failed");
+        if let Some((_, end)) = fault {
+            cluster.on_node(end, 3)?;
+        }
+        // A fence ends the sessions that are open when it begins.
+        eventually(&format!("no follower is named after {fault:?}"), BOUND, || {
+            let names = cluster.superuser(3)?.value("SHOW synchronous_standby_names")?;
+            Ok(names.is_empty().then_some(()))
+        })?;
+        let client = cluster.session(3)?;
+        client.run("CREATE TABLE mine AS SELECT 1")?;
+        are_refused(&client, &[("INSERT INTO t VALUES (1)", "55000")])?;
+        cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_removed_server_names_the_prepared_part_that_locks_its_tables() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    one.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    assert_eq!(remove(&one, "2")?.0, "success");
+    two.run("BEGIN; TABLE r; PREPARE TRANSACTION 'sc_1_1_1_1_2'; SET lock_timeout = '30s'")?;
+    let leave = "SELECT shardman.leave_cluster(drop_tables => true)";
+    let refusal = two.failure(leave)?;
+    assert!(refusal.message().contains("sc_1_1_1_1_2"), "{refusal:?}");
+    two.run("ROLLBACK PREPARED 'sc_1_1_1_1_2'")?;
+    two.run(leave)
 }

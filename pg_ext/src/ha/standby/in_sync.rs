@@ -10,7 +10,6 @@ use cluster::metadata::{
     LogVersion, MetadataCommand, Outcome, ReplicaCommand, ReplicaNodes, Standby, StandbyCommand,
 };
 use cluster::standby_sync::{Follower, Seen, Step, may_be_leased, next_step};
-use pg::strings::text_of;
 use pg::transaction::in_transaction;
 use pg::{Report, compat, query, wal};
 use pgrx::prelude::*;
@@ -120,17 +119,19 @@ impl FollowerMonitor {
     }
 
     /// Checks the followers and takes the next step. Returns whether there are any.
-    #[allow(unsafe_code)]
     fn check_followers(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else {
-            serving::note_follower_in_sync(false);
-            return Ok(false);
+            return release_followers().map(|()| false);
         };
         let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::is_cut_off());
         if self.is_cut_off && !was_cut_off {
             // What clients read here could be outdated.
             log!("shardman: this node may be failed over, so its clients are disconnected");
-            end_clients();
+            end_clients(false);
+        }
+        // No commit of the cluster's rows may be left waiting: it would be acknowledged, though the cluster lacks it.
+        if (was_cut_off || !serving::is_confirmed()) && is_removed()? {
+            return release_followers().map(|()| false);
         }
         let Some(known) = known(identity.node_id)? else { return Ok(false) };
         let followers = known.followers();
@@ -139,8 +140,7 @@ impl FollowerMonitor {
             // Followers confirm their position only when they receive something.
             transfer::flush_wal();
         }
-        // SAFETY: the setting's value is a C string, which is copied at once.
-        let names = unsafe { text_of(pg_sys::SyncRepStandbyNames) };
+        let names = unconfirmed_commits::standby_names();
         // Only flushed WAL is sent.
         let written = wal::flush_position();
         let mut seen = Vec::with_capacity(followers.len());
@@ -270,6 +270,18 @@ impl FollowerMonitor {
     }
 }
 
+/// Whether the other nodes refuse this server because its node was removed.
+fn is_removed() -> Result<bool, Report> {
+    Ok(matches!(log_client::try_ask(&Request::Standbys)?, Err(RaftError::Removed { .. })))
+}
+
+/// Has commits stop waiting for followers, which confirm nothing to a server that is no member.
+fn release_followers() -> Result<(), Report> {
+    serving::note_standby(false);
+    serving::note_follower_in_sync(false);
+    if unconfirmed_commits::are_named_by_supervisor() { set_names(None) } else { Ok(()) }
+}
+
 /// Reads this node's followers; `None` while this server has not been recognised, or if it has been replaced.
 fn known(me: NodeId) -> Result<Option<Known>, Report> {
     let standbys = match log_client::try_ask(&Request::Standbys)? {
@@ -345,11 +357,12 @@ fn set_names(names: Option<&str>) -> Result<(), Report> {
     Ok(())
 }
 
-/// Ends the sessions of all clients but this one, in every database.
-pub fn end_clients() {
+/// Ends the sessions of other clients, in every database; with `only_writers`, those that are writing or committing.
+pub fn end_clients(only_writers: bool) {
     let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-               WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
-    if let Err(report) = query::update(sql, &[]) {
+               WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
+                 AND (NOT $1 OR backend_xid IS NOT NULL OR wait_event = 'SyncRep')";
+    if let Err(report) = query::update(sql, &[only_writers.into()]) {
         warning!("shardman: could not end the sessions of clients: {}", report.message);
     }
 }

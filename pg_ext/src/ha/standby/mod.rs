@@ -16,5 +16,5 @@ mod sql;
 mod switchover;
 
 pub use fence::{is_watched, refuse_clients, watch_logins};
-pub use in_sync::FollowerMonitor;
+pub use in_sync::{FollowerMonitor, end_clients};
 pub use promotion::wait_until_promoted;

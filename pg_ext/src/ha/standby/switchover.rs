@@ -171,7 +171,7 @@ fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
 pub fn step_down(steps_down: bool) -> Result<u64, Report> {
     if steps_down {
         serving::fence_clients(SWITCHOVER_FENCE_DURATION);
-        end_clients();
+        end_clients(false);
     } else {
         serving::unfence_clients();
     }

@@ -2,17 +2,21 @@
 
 use cluster::{LogIndex, NodeId};
 use pg::Report;
+use pg::wait::{WaitEvent, wait_until};
 use pgrx::prelude::*;
 use raft::{RaftState, Request, Response};
 
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_placement, ranges, registry};
-use crate::ha::replicas;
+use crate::ha::{replicas, standby};
 use crate::node::identity::my_identity;
 use crate::node::log_client::{self, ask_log, unexpected_answer};
 use crate::node::serving::note_new_identity;
-use crate::node::{credential, session_kind};
+use crate::node::{credential, session_kind, unconfirmed_commits};
+use crate::timeouts::{DDL_PART_POLL_INTERVAL, RECOVERY_GRACE_PERIOD};
+use crate::txn::recovery::prepared_here;
+use crate::txn::sync_commit::wait::commit_locally;
 
 /// Drops this server's identity and its copy of the metadata log. Refused as
 /// long as it may be a member.
@@ -25,6 +29,11 @@ pub fn leave_cluster() -> Result<(), Report> {
             format!("this server is node {} of its cluster", identity.node_id),
         )
         .hint(format!("Run shardman.rm_node({}) on another node first.", identity.node_id)));
+    }
+    if unconfirmed_commits::are_named_by_supervisor() {
+        // Commits will stop waiting for followers, and those that the cluster lacks must not be acknowledged.
+        standby::end_clients(true);
+        commit_locally();
     }
     let cluster_id = identity.cluster_id.clone();
     credential::forget()?;
@@ -51,6 +60,7 @@ fn is_removed(node: NodeId) -> Result<bool, Report> {
 pub fn drop_managed_tables() -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
+    refuse_prepared()?;
     let dropped_before = dropped_columns()?;
     // Detached ranges do not go with their table.
     registry()?.tables().iter().try_for_each(|table| ranges::forget(table.table_id))?;
@@ -90,6 +100,18 @@ pub fn drop_managed_tables() -> Result<(), Report> {
     Spi::run("UPDATE shardman.log_position SET applied_index = 0")?;
     Spi::run("UPDATE shardman.node_epoch SET epoch = 0")?;
     note_changed_placement()
+}
+
+/// Refuses to wait for the locks of prepared parts that no coordinator is finishing: recovery serves only members.
+fn refuse_prepared() -> Result<(), Report> {
+    let is_clear = || Ok(prepared_here("")?.is_empty());
+    wait_until(WaitEvent::TableLock, RECOVERY_GRACE_PERIOD, DDL_PART_POLL_INTERVAL, is_clear)?;
+    let Some((gid, _)) = prepared_here("")?.pop() else { return Ok(()) };
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        format!("transaction \"{gid}\" of the former cluster is still prepared on this server"),
+    )
+    .hint("End it with ROLLBACK PREPARED or COMMIT PREPARED, which affects only this server, and repeat the call."))
 }
 
 /// The dropped columns of all tables, each as its number and table.

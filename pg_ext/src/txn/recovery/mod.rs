@@ -24,6 +24,7 @@ use crate::node::{incarnation, outages};
 
 pub use decision::{record_commit, record_part};
 pub use failover::{forget_overruled_decisions, record_outcome};
+pub use outcome::prepared_here;
 pub use remote_outcome::decided_elsewhere;
 pub use unblocker::{Unblocker, evict_blockers, mark_finishing};
 

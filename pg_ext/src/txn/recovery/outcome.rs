@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 use super::decision::{decision_of, promise_abort};
 use super::failover::decided_by_failover;
 use super::local::outcome_here;
-use crate::catalog::ActingAs;
+use crate::catalog::queries;
 use crate::node::identity::my_identity;
 use crate::node::serving;
 use crate::timeouts::OUTCOME_FLUSH_TIMEOUT;
@@ -78,12 +78,18 @@ fn is_prepared_here(gid: &Gid) -> Result<bool, Report> {
         "sc_{}_{}_{}_",
         transaction.coordinator, transaction.incarnation.0, transaction.xid
     );
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = pg::query::get_one::<bool>(
-        "SELECT EXISTS (SELECT FROM pg_prepared_xacts
-                        WHERE database = current_database()
-                          AND starts_with(gid, $1))",
+    Ok(!prepared_here(&prefix)?.is_empty())
+}
+
+/// The parts of distributed transactions that are prepared on this server under a name with `prefix`, with that name.
+pub fn prepared_here(prefix: &str) -> Result<Vec<(String, Gid)>, Report> {
+    let rows = queries::read_latest(
+        pg_sys::RelationRelationId,
+        "SELECT gid FROM pg_catalog.pg_prepared_xacts
+         WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
+           AND pg_catalog.starts_with(gid, $1)",
         &[prefix.into()],
     )?;
-    Ok(found == Some(true))
+    let texts = rows.into_iter().flatten().flatten();
+    Ok(texts.filter_map(|text| Gid::parse(&text).map(|gid| (text, gid))).collect())
 }

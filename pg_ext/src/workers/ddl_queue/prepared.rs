@@ -11,7 +11,7 @@ use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
-use crate::catalog::{Member, queries};
+use crate::catalog::Member;
 use crate::node::{log_client, worker};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
@@ -19,11 +19,12 @@ use crate::schema_change::token::unexpected;
 use crate::timeouts::{
     DDL_PART_BUSY_TIMEOUT, DDL_PART_GRACE_PERIOD, DDL_PART_POLL_INTERVAL, DDL_PART_RETRY_INTERVAL,
 };
+use crate::txn::recovery::prepared_here;
 
 /// Rolls back what will never be committed: the log has revoked the DDL lock and nothing was accepted under it. What is
 /// committed waits for its turn.
 pub fn sweep(session: &mut Option<AutonomousConnection>, own: &Member) -> Result<(), Report> {
-    let found = in_transaction(|| list("sd_"))?;
+    let found = in_transaction(|| prepared_here("sd_"))?;
     let tokens: Vec<TokenId> = found.iter().filter_map(|(_, gid)| gid.token).collect();
     if tokens.is_empty() {
         return Ok(());
@@ -46,22 +47,10 @@ pub fn commit(
     own: &Member,
     token: TokenId,
 ) -> Result<(), Report> {
-    for (text, _) in in_transaction(|| list(&Gid::prefix_under(token)))? {
+    for (text, _) in in_transaction(|| prepared_here(&Gid::prefix_under(token)))? {
         finish(session, own, "COMMIT", &text)?;
     }
     Ok(())
-}
-
-fn list(prefix: &str) -> Result<Vec<(String, Gid)>, Report> {
-    let rows = queries::read_latest(
-        pg_sys::RelationRelationId,
-        "SELECT gid FROM pg_catalog.pg_prepared_xacts
-         WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
-           AND pg_catalog.starts_with(gid, $1)",
-        &[prefix.into()],
-    )?;
-    let texts = rows.into_iter().flatten().flatten();
-    Ok(texts.filter_map(|text| Gid::parse(&text).map(|gid| (text, gid))).collect())
 }
 
 /// Runs COMMIT PREPARED or ROLLBACK PREPARED. Usually the coordinator is about to do so, and is given time first. This
@@ -108,7 +97,7 @@ fn finish(
 }
 
 fn is_prepared(gid: &str) -> Result<bool, Report> {
-    Ok(in_transaction(|| list(gid))?.iter().any(|(text, _)| text == gid))
+    Ok(in_transaction(|| prepared_here(gid))?.iter().any(|(text, _)| text == gid))
 }
 
 /// Opens or reuses a node session with this server itself.
