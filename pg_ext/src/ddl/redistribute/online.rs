@@ -12,6 +12,7 @@ use cluster::redistribution::{Changes, copy_locally, schema_of_job};
 use cluster::sharding::ColumnDefinition;
 use cluster::{NodeId, TableId};
 use pg::guc::with_settings;
+use pg::relation::qualified_name;
 use pg::rows::Required;
 use pg::{Report, rows, syscache, transaction};
 use pgrx::prelude::*;
@@ -21,7 +22,7 @@ use super::columns::equality_of;
 use super::eligibility::obstacle;
 use super::foreign_keys::{self, ForeignKey};
 use super::goal::{affected_tables, layout, sharded};
-use super::rebuild::{Rebuild, definition, drop_schema, run};
+use super::rebuild::{Rebuild, definition, drop_schema, revoke_defaults, run};
 use super::throttle::Pacing;
 use crate::catalog::distribution_key::is_whole;
 use crate::catalog::own_work::OwnWork;
@@ -70,7 +71,14 @@ impl<'a> Online<'a> {
             obstacle(*rel)?.map_or(Ok(()), |why| Err(self.altered().detail(why)))?;
         }
         tables.create()?.iter().flat_map(|it| &it.indexes).try_for_each(|sql| run(sql))?;
-        self.each_changes(&tables, |_, changes| run(&changes.create()))?;
+        self.each_changes(&tables, |rel, changes| {
+            run(&changes.create())?;
+            // Default privileges would give roles access to rows that the present table denies them.
+            let new = find_relation(&self.schema, &syscache::relation_name(rel))?;
+            [qualified_name(new), changes.qualified_name()]
+                .iter()
+                .try_for_each(|it| revoke_defaults(it))
+        })?;
         if is_ordinary {
             watch_ordinary(&self.schema, tables.rels[0])?;
         }

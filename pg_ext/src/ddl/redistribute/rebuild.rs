@@ -264,13 +264,16 @@ impl<'a> Rebuild<'a> {
             true => run(sql),
             false => run(&without_validation(sql)),
         })?;
-        for name in &self.names {
-            created_leaf::without_default_rights(name)?.iter().try_for_each(|sql| run(sql))?;
-        }
+        self.names.iter().try_for_each(|name| revoke_defaults(name))?;
         // No hook would carry what sets grantors to other nodes.
         let attach = |sql: &String| if sets_grantors(sql) { run_everywhere(sql) } else { run(sql) };
         made.iter().flat_map(|it| &it.attach).try_for_each(attach)
     }
+}
+
+/// Revokes on all nodes what default privileges have granted on a new table and its sequences.
+pub fn revoke_defaults(table: &str) -> Result<(), Report> {
+    created_leaf::without_default_rights(table)?.iter().try_for_each(|sql| run(sql))
 }
 
 /// Locks tables as a superuser: an owner may have revoked its own privileges that LOCK TABLE asks for.

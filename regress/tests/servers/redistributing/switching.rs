@@ -139,3 +139,41 @@ fn a_view_that_the_cutover_has_waited_for_is_kept() -> anyhow::Result<()> {
     assert_eq!(other.integer("SELECT count(*) FROM v")?, 1100);
     Ok(())
 }
+
+#[test]
+fn a_column_keeps_its_default_if_it_gives_up_its_sequence_during_the_job() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (asking, reader, other) = (cluster.session(1)?, cluster.session(1)?, cluster.session(1)?);
+    asking.run(
+        "CREATE TABLE t (id int PRIMARY KEY, s serial) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    reader.run("BEGIN; TABLE t")?;
+    let job = std::thread::spawn(move || asking.run("SELECT shardman.undistribute_table('t')"));
+    until(&other, "count(*) > 0 FROM pg_namespace WHERE nspname LIKE 'shardman_new%'")?;
+    other.run("ALTER SEQUENCE t_s_seq OWNED BY NONE")?;
+    reader.run("COMMIT")?;
+    let outcome = job.join().expect("the statement does not panic");
+    assert!(other.integer("INSERT INTO t VALUES (1) RETURNING s")? > 0);
+    assert_eq!(code_of(&outcome), Some("55000"));
+    Ok(())
+}
+
+#[test]
+fn default_privileges_do_not_apply_to_the_tables_of_a_job() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session
+        .run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2)")?;
+    session.run("ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC")?;
+    let look = "SELECT set_config('test.seen', array_agg(has_table_privilege('public', oid, 'SELECT, UPDATE'))::text, false)
+                FROM pg_class WHERE relkind IN ('r', 'p') AND relnamespace::regnamespace::text LIKE 'shardman_new%'";
+    for (node, change) in
+        [(2, "ALTER TABLE t SET (num_parts = 3)"), (1, "SELECT shardman.undistribute_table('t')")]
+    {
+        let other = cluster.session(node)?;
+        other.run("BEGIN; PREPARE p AS TABLE t")?;
+        while_it_waits(&cluster, change, &other, look)?;
+        assert_eq!(other.value("SHOW test.seen")?, "{f,f}", "{change}");
+    }
+    Ok(())
+}
