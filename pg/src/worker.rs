@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 use crate::compat::{self, raw};
 use crate::error::report::Report;
+use crate::query;
 use crate::session;
 use crate::transaction::{catching_errors, in_transaction};
 use crate::wait::{WaitEvent, pause};
@@ -290,14 +291,14 @@ impl<Task: Copy + PartialEq> Workers<Task> {
 
 /// Ends workers whose launcher was lost: they would work beside its successor's.
 pub fn end_orphans(backend_type: &str) {
-    let ended = in_transaction(|| {
-        Ok(Spi::run_with_args(
-            "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
-             WHERE backend_type OPERATOR(pg_catalog.=) $1",
-            &[backend_type.into()],
-        )?)
-    });
-    if let Err(report) = ended {
+    if let Err(report) = in_transaction(|| terminate(backend_type)) {
         log!("shardman: could not end an old {backend_type}: {}", report.message);
     }
+}
+
+/// Asks all workers of a type to exit. Returns whether there were none.
+pub fn terminate(backend_type: &str) -> Result<bool, Report> {
+    query::update("SELECT pg_stat_clear_snapshot()", &[])?;
+    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = $1";
+    Ok(query::select::<bool>(sql, &[backend_type.into()])?.is_empty())
 }

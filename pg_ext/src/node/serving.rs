@@ -165,7 +165,8 @@ pub fn note_member(count: u64) {
     state().member_as_of.fetch_max(count + 1, Ordering::AcqRel);
 }
 
-fn is_joining() -> bool {
+/// Whether this node has begun to join its cluster, and not finished.
+pub fn is_joining() -> bool {
     state().is_joining.load(Ordering::Acquire) != 0
 }
 
@@ -428,12 +429,17 @@ fn wait_until_joined() -> Result<(), Report> {
     {
         return Ok(());
     }
-    Err(Report::new(
+    Err(still_joining())
+}
+
+/// The error for a client that uses the tables of a joining node.
+pub fn still_joining() -> Report {
+    Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         "this node has not finished joining the cluster",
     )
     .detail("Its copies of replicated tables may lack rows.")
-    .hint("Use another node. If shardman.add_node() has failed, call it again."))
+    .hint("Use another node. If shardman.add_node() has failed, call it again.")
 }
 
 /// Fails on a server that was removed from its cluster, or is a restored copy of a node.

@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 
 use cluster::environment;
+use pg::Report;
 use pg::strings::text_of;
+use pg::wait::{WaitEvent, wait_until};
 pub use pg::worker::{
     LastError, LastWarnings, Launch, Workers, end_orphans, fix_setting, idle,
     is_shutdown_requested, lock_task, repeat, reread_settings, wait,
@@ -13,7 +15,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
 use crate::settings;
-use crate::timeouts::WORKER_RESTART_INTERVAL;
+use crate::timeouts::{NODE_REMOVAL_QUERY_TIMEOUT, SERVING_POLL_INTERVAL, WORKER_RESTART_INTERVAL};
 
 /// Registers a permanent worker whose main function is called `main`. Called while the library is preloaded.
 pub fn register(name: &str, main: &str) {
@@ -46,6 +48,19 @@ pub fn run_dynamic(work: fn(&str)) {
     // An open stream goes on printing values with the settings that it began with.
     environment::OF_USERS_CODE.into_iter().for_each(pg::worker::keep_setting);
     work(argument);
+}
+
+/// Terminates all workers of a type, and waits until they have exited.
+pub fn end_all(kind: &str) -> Result<(), Report> {
+    let (timeout, interval) = (NODE_REMOVAL_QUERY_TIMEOUT, SERVING_POLL_INTERVAL);
+    if wait_until(WaitEvent::Serving, timeout, interval, || pg::worker::terminate(kind))? {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+        format!("a {kind} did not exit in time"),
+    )
+    .hint("Repeat the call when pg_stat_activity no longer shows it."))
 }
 
 thread_local! {

@@ -329,7 +329,7 @@ fn a_member_that_is_down_is_not_added_again() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_removed_server_does_not_wait_for_its_former_replicas() -> anyhow::Result<()> {
+fn a_removed_server_gives_up_its_former_replicas_and_joins_again() -> anyhow::Result<()> {
     for fault in [Some(("kill", "start")), Some(("pause", "resume")), None] {
         let cluster = TestCluster::up(3)?;
         let (one, removed) = (cluster.superuser(1)?, cluster.member_id(3)?);
@@ -356,6 +356,14 @@ fn a_removed_server_does_not_wait_for_its_former_replicas() -> anyhow::Result<()
         client.run("CREATE TABLE mine AS SELECT 1")?;
         are_refused(&client, &[("INSERT INTO t VALUES (1)", "55000")])?;
         cluster.superuser(3)?.run("SELECT shardman.leave_cluster(drop_tables => true)")?;
+        let remains = "SELECT count(*) FROM (SELECT pubname::text FROM pg_publication
+                           UNION ALL SELECT slot_name FROM pg_replication_slots
+                           UNION ALL SELECT backend_type FROM pg_stat_activity) AS r(name)
+                       WHERE name ~ '^shardman.replica'";
+        assert_eq!(cluster.superuser(3)?.integer(remains)?, 0, "{fault:?}");
+        one.run(&format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(3)))?;
+        one.run("SELECT shardman.set_replevel('t', 2)")?;
+        until(&one, "count(*) = 6 FROM shardman.replicas WHERE in_sync")?;
     }
     Ok(())
 }
@@ -372,4 +380,32 @@ fn a_removed_server_names_the_prepared_part_that_locks_its_tables() -> anyhow::R
     assert!(refusal.message().contains("sc_1_1_1_1_2"), "{refusal:?}");
     two.run("ROLLBACK PREPARED 'sc_1_1_1_1_2'")?;
     two.run(leave)
+}
+
+#[test]
+fn a_removed_server_applies_the_log_of_its_next_cluster_from_the_start() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let fill = |session: &Session, rows: i32| {
+        session.run("SELECT shardman.add_log('l')")?;
+        session.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated, log = 'l')")?;
+        (1..=rows).try_for_each(|id| session.run(&format!("INSERT INTO r VALUES ({id})")))
+    };
+    let (one, two, three) = (cluster.superuser(1)?, cluster.superuser(2)?, cluster.superuser(3)?);
+    let leave = |session: &Session| {
+        assert_eq!(remove(&one, &session.value("SELECT shardman.my_id()")?)?.0, "success");
+        session.run("SELECT shardman.leave_cluster(drop_tables => true)")
+    };
+    leave(&three)?;
+    fill(&one, 20)?;
+    assert_eq!(two.integer("SELECT count(*) FROM r")?, 20);
+    leave(&two)?;
+
+    three.run(&format!("SELECT shardman.create_cluster('{}')", cluster.superuser_connstr(3)))?;
+    fill(&three, 1)?;
+    three.run(&format!("SELECT shardman.add_node('{}')", cluster.superuser_connstr(2)))?;
+    for id in 2..=5 {
+        three.run(&format!("INSERT INTO r VALUES ({id})"))?;
+        assert_eq!(two.integer("SELECT count(*) FROM r")?, id);
+    }
+    Ok(())
 }

@@ -83,8 +83,20 @@ pub fn remove(source: NodeId) -> Result<(), Report> {
     journal::Journal::remove(&path(source)).map_err(failed)
 }
 
+/// Removes the journals of all sources.
+pub fn remove_all() -> Result<(), Report> {
+    std::fs::read_dir(folder()).map_err(failed)?.try_for_each(|entry| {
+        let name = entry.map_err(failed)?.file_name();
+        let source = name.to_str().and_then(|it| it.strip_prefix(PREFIX)?.parse().ok());
+        source.map(NodeId).map_or(Ok(()), remove)
+    })
+}
+
+/// What the names of journals begin with.
+const PREFIX: &str = "changes_of_node_";
+
 fn path(source: NodeId) -> PathBuf {
-    folder().join(format!("changes_of_node_{source}"))
+    folder().join(format!("{PREFIX}{source}"))
 }
 
 /// Whether an error means that the journal may lack changes that were confirmed to their source.

@@ -33,6 +33,7 @@ use pg::Report;
 use crate::catalog::replica_levels;
 use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::origin::timeline;
+use crate::node::worker;
 
 pub use drain::{drain_streams, drop_unable_to_follow};
 pub use launcher::Launcher;
@@ -75,4 +76,14 @@ pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
         local::drop_replicas(dropped)?;
     }
     publisher::drop_replicas(dropped)
+}
+
+/// Ends replication from and to a server that has left its cluster. Its streams and journals belong to its former node
+/// id, and would be taken for the new one's if it joined again.
+pub fn disconnect() -> Result<(), Report> {
+    worker::end_all(receiver::TYPE)?;
+    journal::remove_all()?;
+    let sql = "SELECT pubname::text FROM pg_publication WHERE starts_with(pubname, $1)";
+    let streams = pg::query::select::<String>(sql, &[publisher::PREFIX.into()])?;
+    streams.iter().try_for_each(|name| publisher::close(name))
 }

@@ -14,6 +14,7 @@ use crate::node::identity::my_identity;
 use crate::node::log_client::{self, ask_log, unexpected_answer};
 use crate::node::serving::note_new_identity;
 use crate::node::{credential, session_kind, unconfirmed_commits};
+use crate::tables::row_log;
 use crate::timeouts::{DDL_PART_POLL_INTERVAL, RECOVERY_GRACE_PERIOD};
 use crate::txn::recovery::prepared_here;
 use crate::txn::sync_commit::wait::commit_locally;
@@ -40,7 +41,12 @@ pub fn leave_cluster() -> Result<(), Report> {
     log_client::ask(&Request::Leave { cluster_id })?;
     // The metadata worker does the same, but possibly only after the caller has reported the removal.
     note_new_identity();
-    Ok(())
+    end_replication()
+}
+
+fn end_replication() -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    row_log::forget_logs().and_then(|()| replicas::disconnect())
 }
 
 fn is_removed(node: NodeId) -> Result<bool, Report> {
@@ -89,6 +95,7 @@ pub fn drop_managed_tables() -> Result<(), Report> {
     }
     // An earlier call may have left the cluster, and then rolled this back.
     credential::forget()?;
+    end_replication()?;
     // The catalogue of an earlier release lacks some of them.
     run_generated(
         "SELECT pg_catalog.concat('DELETE FROM shardman.', name)

@@ -13,7 +13,7 @@ use pgrx::prelude::*;
 use super::{applier, progress, sql};
 use crate::catalog;
 use crate::node::identity::{my_identity, my_identity_if_any};
-use crate::node::worker::{LastError, Workers, end_orphans};
+use crate::node::worker::{LastError, Workers, end_all, end_orphans};
 use crate::timeouts::{
     ROW_LOG_BLOCKER_CHECK_INTERVAL, ROW_LOG_IDLE_BLOCKER_TIMEOUT, ROW_LOG_LAUNCH_INTERVAL,
 };
@@ -109,6 +109,11 @@ impl Launcher {
         }
         Ok(())
     }
+}
+
+/// Ends the appliers of a server that has left its cluster. Another cluster has other logs with the same ids.
+pub fn forget_logs() -> Result<(), Report> {
+    end_all(applier::TYPE).map(|()| progress::retain_slots(&[]))
 }
 
 fn is_joining() -> Result<bool, Report> {

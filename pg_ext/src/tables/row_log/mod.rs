@@ -27,6 +27,6 @@ pub use fence::{
     before_addition, before_change, before_commit, before_drop, before_reference, fence,
     is_ready_for_change, quiesce, wait_for_fence,
 };
-pub use launcher::Launcher;
+pub use launcher::{Launcher, forget_logs};
 pub use reads::{before_copy, before_statement, concerns, is_up_to_date};
 pub use sql::{check_table, id_of};

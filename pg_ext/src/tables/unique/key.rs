@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries, registry};
+use crate::node::serving;
 
 /// The schema of the tables that hold the values of keys.
 pub const SCHEMA: &str = "shardman_unique";
@@ -249,8 +250,11 @@ pub fn equality_of(type_oid: Oid) -> Result<String, Report> {
     Ok(printed)
 }
 
-/// The error that only a manual change of the catalogues can cause.
+/// The error for a key that lacks a part, after a manual change of the catalogues or in the middle of a join.
 pub fn damaged(detail: &str) -> Report {
+    if serving::is_joining() {
+        return serving::still_joining();
+    }
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "a unique key without the distribution columns is damaged",
