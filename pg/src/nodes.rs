@@ -1,16 +1,13 @@
 //! Nodes of PostgreSQL's trees.
 #![allow(unsafe_code)]
 
-use pgrx::pg_sys::{self, Node, NodeTag};
+use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
 use crate::lists::cells;
 use crate::walk::{Step, any, walk_expression, walk_tree};
 
 /// Makes the external parameter `$number` with a type, modifier and collation.
-pub fn parameter(
-    number: i32,
-    (kind, modifier, collation): (pg_sys::Oid, i32, pg_sys::Oid),
-) -> *mut pg_sys::Param {
+pub fn parameter(number: i32, (kind, modifier, collation): (Oid, i32, Oid)) -> *mut pg_sys::Param {
     // SAFETY: a zeroed node of the right size and tag.
     unsafe {
         let parameter: *mut pg_sys::Param = pg_sys::palloc0(size_of::<pg_sys::Param>()).cast();
@@ -26,12 +23,22 @@ pub fn parameter(
 }
 
 /// Makes a constant of an integer or OID type.
-pub fn number_const(kind: pg_sys::Oid, value: impl Into<pg_sys::Datum>) -> *mut Node {
+pub fn number_const(kind: Oid, value: impl Into<pg_sys::Datum>) -> *mut Node {
     // SAFETY: the constant is marked as passed by value, so its datum is not copied or read as a pointer.
     unsafe {
         let length = pg_sys::get_typlen(kind).into();
         pg_sys::makeConst(kind, -1, pg_sys::InvalidOid, length, value.into(), false, true).cast()
     }
+}
+
+/// Makes a call of a function that uses no collation.
+///
+/// # Safety
+/// `arguments` is a list of expressions that match the function, which returns `result`.
+pub unsafe fn make_call(function: Oid, result: Oid, arguments: *mut pg_sys::List) -> *mut Node {
+    let (none, form) = (pg_sys::InvalidOid, pg_sys::CoercionForm::COERCE_EXPLICIT_CALL);
+    // SAFETY: the call only allocates a node in the current memory context.
+    unsafe { pg_sys::makeFuncExpr(function, result, arguments, none, none, form).cast() }
 }
 
 /// How often `$number` stands in a query.
@@ -66,7 +73,7 @@ pub unsafe fn is_parameter(node: *mut Node, number: i32) -> bool {
 ///
 /// # Safety
 /// `expression` is valid.
-pub unsafe fn type_of(expression: *mut pg_sys::Node) -> (pg_sys::Oid, i32, pg_sys::Oid) {
+pub unsafe fn type_of(expression: *mut pg_sys::Node) -> (Oid, i32, Oid) {
     // SAFETY: `expression` is a valid expression node.
     unsafe {
         (

@@ -4,7 +4,7 @@
 //! each of them.
 #![allow(unsafe_code)]
 
-use pg::lists::cells;
+use pg::lists::{cells, list_of};
 use pg::nodes::{make_node, parameter, read_as_base_type, type_of};
 use pg::walk::replace_children;
 use pgrx::pg_sys::{self, Node, NodeTag};
@@ -115,11 +115,7 @@ impl Parameters {
     /// Copies operands with their values taken out.
     unsafe fn operands(&mut self, arguments: *mut pg_sys::List) -> *mut pg_sys::List {
         // SAFETY: a list of valid expressions.
-        unsafe {
-            cells::<Node>(arguments).fold(std::ptr::null_mut(), |list, argument| {
-                pg_sys::lappend(list, self.number_operand(argument).cast())
-            })
-        }
+        unsafe { list_of(cells::<Node>(arguments).map(|it| self.number_operand(it))) }
     }
 
     /// The number of parameters.

@@ -4,6 +4,7 @@
 use std::ptr::null_mut;
 
 use pg::lists::cells;
+use pg::nodes::make_call;
 use pg::{Error, Report, functions};
 use pgrx::pg_sys::{self, Node, NodeTag};
 
@@ -136,14 +137,8 @@ unsafe fn whole(aggregate: *mut pg_sys::Aggref) -> Result<*mut Node, Error> {
         }
         let function = state_function()
             .ok_or_else(|| Report::internal("shardman.partial_state() does not exist"))?;
-        let call = pg_sys::makeFuncExpr(
-            function,
-            pg_sys::BYTEAOID,
-            pg_sys::lappend(null_mut(), aggregate.cast()),
-            pg_sys::InvalidOid,
-            pg_sys::InvalidOid,
-            pg_sys::CoercionForm::COERCE_EXPLICIT_CALL,
-        );
+        let call =
+            make_call(function, pg_sys::BYTEAOID, pg_sys::lappend(null_mut(), aggregate.cast()));
         Ok(call.cast())
     }
 }

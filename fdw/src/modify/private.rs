@@ -1,9 +1,7 @@
 //! What PlanForeignModify leaves for execution.
 #![allow(unsafe_code)]
 
-use std::ptr::null_mut;
-
-use pg::lists::{cells, int_list, ints};
+use pg::lists::{cells, int_list, ints, list_of};
 use pgrx::pg_sys;
 
 /// The contents of a modification's `fdw_private`, in the order of the list.
@@ -21,8 +19,7 @@ impl ModifyPrivate {
     pub fn to_list(&self) -> *mut pg_sys::List {
         let flags = [i32::from(self.does_nothing_on_conflict)];
         let parts = [int_list(&self.targets), int_list(&self.returning), int_list(&flags)];
-        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
-        parts.iter().fold(null_mut(), |list, part| unsafe { pg_sys::lappend(list, (*part).cast()) })
+        list_of(parts)
     }
 
     /// # Safety

@@ -8,11 +8,9 @@
 //! `column = ANY (values)`. That also says which nodes have any.
 #![allow(unsafe_code)]
 
-use std::ptr::null_mut;
-
 use cluster::TableId;
 use pg::compat::{Clause, Clauses};
-use pg::lists::{cells, entry_at};
+use pg::lists::{cells, entry_at, list_of};
 use pg::{Error, syscache};
 use pgrx::pg_sys::{self, CommonTableExpr, Node, Query, RangeTblEntry};
 
@@ -620,8 +618,7 @@ unsafe fn leave_out_unread(query: *mut Query) {
             if read.len() == all.len() {
                 return;
             }
-            (*query).cteList =
-                read.into_iter().fold(null_mut(), |list, cte| pg_sys::lappend(list, cte.cast()));
+            (*query).cteList = list_of(read);
         }
     }
 }

@@ -11,7 +11,7 @@ use std::ptr::null_mut;
 
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::{cells, entry_at};
+use pg::lists::{cells, entry_at, list_of};
 use pg::nodes::make_node;
 use pg::walk::replace_nodes;
 use pgrx::pg_sys::{self, JoinExpr, JoinType, List, Node, NodeTag, Query, RTEKind, RangeTblEntry};
@@ -290,9 +290,7 @@ pub unsafe fn exists(query: *mut Query, kept: &[*mut Node], linking: *mut List) 
             true => null_mut(),
             false => pg_sys::make_ands_explicit(conditions).cast(),
         };
-        let from = kept.iter().fold(null_mut(), |from, part| {
-            pg_sys::lappend(from, pg_sys::copyObjectImpl((*part).cast()))
-        });
+        let from = list_of(kept.iter().map(|part| pg_sys::copyObjectImpl((*part).cast())));
         (*select).jointree = pg_sys::makeFromExpr(from, quals);
         let link: *mut pg_sys::SubLink = make_node(NodeTag::T_SubLink);
         (*link).subLinkType = pg_sys::SubLinkType::EXISTS_SUBLINK;

@@ -139,10 +139,7 @@ impl Fragment {
         let oids = functions.chain(self.tables.iter().copied());
         // SAFETY: guarded calls that only allocate.
         unsafe {
-            let values = self
-                .values
-                .iter()
-                .fold(null_mut(), |list, value| pg_sys::lappend(list, (*value).cast()));
+            let values = list_of(self.values.iter().copied());
             let list = pg_sys::lappend(null_mut(), string_node(&self.sql).cast());
             let list = pg_sys::lappend(list, int_list(&numbers).cast());
             let list = pg_sys::lappend(list, values.cast());
@@ -155,9 +152,7 @@ impl Fragment {
             let list = pg_sys::lappend(list, int_list(&cuts).cast());
             let queries = self.sources.iter().copied().chain(Some(self.here));
             let queries = queries.filter(|query| !query.is_null());
-            let queries =
-                queries.fold(null_mut(), |list, query| pg_sys::lappend(list, query.cast()));
-            let list = pg_sys::lappend(list, queries.cast());
+            let list = pg_sys::lappend(list, list_of(queries).cast());
             let columns: Vec<i32> =
                 self.exchanged.iter().map(|table| table.column as i32).collect();
             let list = pg_sys::lappend(list, int_list(&columns).cast());

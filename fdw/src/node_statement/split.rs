@@ -7,7 +7,7 @@ use std::ptr::null_mut;
 use cluster::TableId;
 use pg::Error;
 use pg::compat::{self, Clause, Clauses};
-use pg::lists::{cells, entry_at};
+use pg::lists::{cells, entry_at, list_of};
 use pg::nodes::{column_like, make_node, number_const};
 use pg::strings::string_node;
 use pgrx::pg_sys::{
@@ -331,8 +331,7 @@ unsafe fn call(function: u32, result: pg_sys::Oid, arguments: &[*mut Node]) -> *
     let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
     // SAFETY: valid expressions.
     unsafe {
-        let arguments =
-            arguments.iter().fold(null_mut(), |list, a| pg_sys::lappend(list, (*a).cast()));
+        let arguments = list_of(arguments.iter().copied());
         pg_sys::makeFuncExpr(pg_sys::Oid::from(function), result, arguments, none, none, form)
             .cast()
     }
@@ -665,9 +664,7 @@ unsafe fn finish(parts: Parts, context: &SplitContext) -> Result<*mut Query, Err
         (*entry).subquery = here;
         (*entry).inFromCl = true;
         (*entry).functions = fragment.to_list();
-        let names = shown((*here).targetList).fold(null_mut(), |names, entry| {
-            pg_sys::lappend(names, pg_sys::makeString((*entry).resname).cast())
-        });
+        let names = list_of(shown((*here).targetList).map(|it| pg_sys::makeString((*it).resname)));
         (*entry).eref = pg_sys::makeAlias(c"nodes".as_ptr(), names);
         (*outer).rtable = pg_sys::lappend(null_mut(), entry.cast());
         Ok(outer)

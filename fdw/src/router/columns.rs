@@ -7,7 +7,7 @@
 use std::ptr::null_mut;
 
 use pg::compat;
-use pg::lists::{cells, entry_at, int_list, ints};
+use pg::lists::{cells, entry_at, int_list, ints, list_of};
 use pg::walk::{Step, walk_tree};
 use pgrx::pg_sys::{self, AttrMap, CmdType, List, Node, NodeTag, Query, TargetEntry};
 
@@ -155,7 +155,7 @@ unsafe fn targets(list: *mut List, map: *const AttrMap) -> *mut List {
             (**entry).resno = number(map, i32::from((**entry).resno)) as i16;
         }
         all.sort_by_key(|entry| ((**entry).resjunk, (**entry).resno));
-        all.into_iter().fold(null_mut(), |list, entry| pg_sys::lappend(list, entry.cast()))
+        list_of(all)
     }
 }
 

@@ -121,9 +121,7 @@ pub unsafe fn put_apart(
         put_subquery(outer, parameters);
         // All columns have names there, also in place of dropped ones.
         let names = cells::<pg_sys::TargetEntry>((*parameters).targetList);
-        let names = names.fold(null_mut(), |list, output| {
-            pg_sys::lappend(list, pg_sys::makeString((*output).resname).cast())
-        });
+        let names = list_of(names.map(|output| pg_sys::makeString((*output).resname)));
         (*outer).eref = pg_sys::makeAlias((*(*entry).eref).aliasname, names);
         let cell = (*(*query).rtable).elements.add(index as usize - 1);
         (*cell).ptr_value = outer.cast();

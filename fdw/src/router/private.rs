@@ -1,7 +1,7 @@
 //! What a router's plan carries in `custom_private`.
 #![allow(unsafe_code)]
 
-use pg::lists::{cells, int_list, ints, oids};
+use pg::lists::{cells, int_list, ints, list_of, oids};
 use pg::strings::{string_node, text_of};
 use pgrx::pg_sys;
 
@@ -60,9 +60,7 @@ impl RouterPrivate {
         // SAFETY: guarded calls that only allocate.
         unsafe {
             let all = all.fold(std::ptr::null_mut(), |list, oid| pg_sys::lappend_oid(list, oid));
-            let names = names.fold(std::ptr::null_mut(), |list, name| {
-                pg_sys::lappend(list, string_node(name.as_bytes()).cast())
-            });
+            let names = list_of(names.map(|name| string_node(name.as_bytes())));
             let list = pg_sys::lappend(std::ptr::null_mut(), self.query.cast());
             let list = pg_sys::lappend(list, int_list(&numbers).cast());
             let list = pg_sys::lappend(list, all.cast());

@@ -8,8 +8,8 @@
 #![allow(unsafe_code)]
 
 use pg::length_checks::spell_out_length_checks;
-use pg::lists::{cells, entry_at};
-use pg::nodes::{depends_on_rows, null_like};
+use pg::lists::{cells, entry_at, list_of};
+use pg::nodes::{depends_on_rows, make_call, null_like};
 use pg::strings::{string_node, text_of};
 use pg::walk::replace_nodes;
 use pg::{Error, compat};
@@ -431,23 +431,16 @@ unsafe fn guard(
         let is_old = pg_sys::makeBoolConst(is_old, false);
         let relation = name((*option).relname).cast();
         let arguments = [condition, relation, name((*option).polname).cast(), is_old];
-        let arguments = arguments
-            .iter()
-            .fold(std::ptr::null_mut(), |list, argument| pg_sys::lappend(list, (*argument).cast()));
-        let path = ["shardman", GUARD].iter().fold(std::ptr::null_mut(), |list, name| {
-            pg_sys::lappend(list, string_node(name.as_bytes()).cast())
-        });
+        let arguments = list_of(arguments);
+        let path = list_of(["shardman", GUARD].map(|name| string_node(name.as_bytes())));
         let types = [pg_sys::BOOLOID, pg_sys::TEXTOID, pg_sys::TEXTOID, pg_sys::BOOLOID];
-        let guard = pg_sys::makeFuncExpr(
+        let guard = make_call(
             pg_sys::LookupFuncName(path, 4, types.as_ptr(), false),
             pg_sys::BOOLOID,
             arguments,
-            pg_sys::InvalidOid,
-            pg_sys::InvalidOid,
-            pg_sys::CoercionForm::COERCE_EXPLICIT_CALL,
         );
         (*action).qual = match (*action).qual.is_null() {
-            true => guard.cast(),
+            true => guard,
             false => pg_sys::make_and_qual((*action).qual, guard.cast()),
         };
         Ok(())

@@ -4,8 +4,7 @@
 use std::ptr::null_mut;
 
 use pg::compat::{Clause, Clauses};
-use pg::nodes::make_node;
-use pg::nodes::{depends_on_rows, number_const};
+use pg::nodes::{depends_on_rows, make_call, make_node, number_const};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::rescans::plan_writes;
@@ -146,15 +145,7 @@ unsafe fn sum(a: *mut pg_sys::Node, b: *mut pg_sys::Node) -> *mut pg_sys::Node {
     // SAFETY: `a` and `b` are valid bigint expressions.
     unsafe {
         let arguments = pg_sys::lappend(pg_sys::lappend(null_mut(), a.cast()), b.cast());
-        pg_sys::makeFuncExpr(
-            pg_sys::Oid::from(pg_sys::F_INT8PL),
-            pg_sys::INT8OID,
-            arguments,
-            pg_sys::InvalidOid,
-            pg_sys::InvalidOid,
-            pg_sys::CoercionForm::COERCE_EXPLICIT_CALL,
-        )
-        .cast()
+        make_call(pg_sys::Oid::from(pg_sys::F_INT8PL), pg_sys::INT8OID, arguments)
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::ptr::null_mut;
 
-use pg::lists::{cells, int_list, ints, oids};
+use pg::lists::{cells, int_list, ints, list_of, oids};
 use pg::strings::{c_string_node, string_node};
 use pgrx::pg_sys;
 
@@ -38,8 +38,7 @@ impl ScanPrivate {
             int_list(&numbers).cast(),
             oids.cast(),
         ];
-        // SAFETY: each call extends null or the result of the previous call, in the planner's memory context.
-        parts.iter().fold(null_mut(), |list, part| unsafe { pg_sys::lappend(list, *part) })
+        list_of(parts)
     }
 
     /// # Safety

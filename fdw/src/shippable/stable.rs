@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use std::ptr::null_mut;
 
 use pg::functions::{calls_any, node_calls};
-use pg::lists::cells;
+use pg::lists::{cells, list_of};
 use pg::plan_dependencies;
 use pg::strings::text_of;
 use pgrx::pg_sys::{self, Node, NodeTag, Oid};
@@ -195,7 +195,7 @@ unsafe fn arguments(node: *mut Node) -> *mut pg_sys::List {
             }
             NodeTag::T_Aggref => {
                 let entries = cells::<pg_sys::TargetEntry>((*node.cast::<pg_sys::Aggref>()).args);
-                entries.fold(null_mut(), |list, entry| pg_sys::lappend(list, (*entry).expr.cast()))
+                list_of(entries.map(|entry| (*entry).expr))
             }
             _ => null_mut(),
         }

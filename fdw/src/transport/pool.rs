@@ -6,12 +6,11 @@
 //! a backend that needs one stands in the kernel's line, first come, first served.
 #![allow(unsafe_code)]
 
-use std::io;
-use std::mem;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
+use std::{io, mem};
 
 use pg::wait::WaitEvent;
 use tls::{Goodbye, Keys};

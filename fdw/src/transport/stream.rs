@@ -1,14 +1,13 @@
 //! A socket that waits only when asked to, and encrypts what passes if it has keys.
 #![allow(unsafe_code)]
 
-use std::io;
-use std::mem;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
+use std::{io, mem};
 
 use pgrx::pg_sys;
 use tls::{Goodbye, Keys, Records};

@@ -1,7 +1,7 @@
-//! Helpers for functions that PostgreSQL calls directly, and for its query trees.
+//! Helpers for functions that PostgreSQL calls directly.
 
 use pg::Report;
-use pgrx::pg_sys::{FunctionCallInfo, InvalidOid, List, Node, Oid, TriggerData};
+use pgrx::pg_sys::{FunctionCallInfo, TriggerData};
 use pgrx::prelude::*;
 
 /// Exports the record that declares a function's calling convention, like `PG_FUNCTION_INFO_V1`.
@@ -34,16 +34,4 @@ pub unsafe fn trigger_data(
         PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
         format!("this function is for the triggers of {purpose} only"),
     ))
-}
-
-/// An expression that calls a function without a collation.
-///
-/// SAFETY: `arguments` is a list of expressions that match the function, which returns `result`.
-#[allow(unsafe_code)]
-pub unsafe fn make_call(function: Oid, result: Oid, arguments: *mut List) -> *mut Node {
-    let form = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-    // SAFETY: the call only allocates a node in the current memory context.
-    unsafe {
-        pg_sys::makeFuncExpr(function, result, arguments, InvalidOid, InvalidOid, form).cast()
-    }
 }

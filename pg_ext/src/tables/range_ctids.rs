@@ -11,11 +11,11 @@ use std::cell::RefCell;
 use pg::Report;
 use pg::functions::own_function;
 use pg::lists::{cells, entry_at, list_of};
+use pg::nodes::make_call;
 use pg::rows::Required;
 use pg::walk::{replace_children, replace_in_query};
 use pgrx::prelude::*;
 
-use super::calls::make_call;
 use crate::catalog::relation::is_leaf_schema;
 
 /// An offset on a page of 8 kB needs 9 bits of 16.

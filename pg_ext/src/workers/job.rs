@@ -1,8 +1,7 @@
 //! The dynamic worker: one job's driver on this node, or its task here.
 
 use cluster::jobs::{JobId, Role, Running};
-use pg::guc;
-use pg::transaction;
+use pg::{guc, transaction};
 use pgrx::prelude::*;
 
 use crate::jobs::{driver, task};

@@ -1,10 +1,8 @@
 //! The path and the plan node of a claim.
 #![allow(unsafe_code)]
 
-use std::ptr::null_mut;
-
 use pg::callback;
-use pg::lists::{cells, entry_at};
+use pg::lists::{cells, entry_at, list_of};
 use pg::nodes::make_node;
 use pg::plan_dependencies::plan_expression;
 use pgrx::pg_sys::{
@@ -61,9 +59,7 @@ unsafe extern "C-unwind" fn plan(
             let entry = entry_at((*(*root).parse).rtable, index);
             let values: *mut List =
                 cells::<List>((*path).custom_private).last().unwrap_or_default();
-            (*scan).custom_exprs = cells::<Node>(values).fold(null_mut(), |list, value| {
-                pg_sys::lappend(list, plan_expression(value).cast())
-            });
+            (*scan).custom_exprs = list_of(cells::<Node>(values).map(|it| plan_expression(it)));
             (*scan).scan.plan.targetlist = target_list;
             (*scan).scan.plan.qual = pg_sys::extract_actual_clauses(clauses, false);
             (*scan).flags = (*path).flags;

@@ -12,8 +12,7 @@ use std::sync::Once;
 use cluster::NodeId;
 use cluster::sharding::Exchange;
 use pg::memory::ContextGuard;
-use pg::transaction::Subtransaction;
-use pg::transaction::nest_level;
+use pg::transaction::{Subtransaction, nest_level};
 use pg::{Error, Report, quietly};
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 

@@ -4,7 +4,7 @@
 #![allow(unsafe_code)]
 
 use pg::lists::list_of;
-use pg::nodes::number_const;
+use pg::nodes::{make_call, number_const};
 use pg::walk::{any, replace_in_tree, walk_tree};
 use pg::{OrRaise, Report};
 use pgrx::pg_sys::{Node, NodeTag};
@@ -12,7 +12,6 @@ use pgrx::prelude::*;
 
 use super::support::our_nextval;
 use crate::catalog::registry;
-use crate::tables::calls::make_call;
 
 /// The collation that a call made here is given: inserting into the table needs no privileges on its sequence.
 /// A user's call has none, since its argument is of a type without collations.

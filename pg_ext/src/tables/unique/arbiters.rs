@@ -16,7 +16,7 @@ use fdw::OwnColumn;
 use pg::Report;
 use pg::compat::attributes;
 use pg::lists::{cells, entry_at, list_of, oids};
-use pg::nodes::number_const;
+use pg::nodes::{make_call, number_const};
 use pg::walk::{Step, walk_levels};
 use pgrx::PgRelation;
 use pgrx::pg_sys::{InvalidOid, Node, NodeTag, Oid, Query, RangeTblEntry, TargetEntry};
@@ -26,7 +26,6 @@ use super::conflict::Action;
 use super::key::{Key, function, keys_of};
 use super::lookup::is_for_client;
 use super::proposed::{bases_of, conditions, is_not_null};
-use crate::tables::calls::make_call;
 
 /// Rewrites the INSERTs of a statement whose arbiters are keys without the distribution columns.
 ///

@@ -4,8 +4,7 @@ use std::collections::HashSet;
 use std::ffi::c_char;
 
 use pg::syscache;
-use pg::transaction::Subtransaction;
-use pg::transaction::isolation;
+use pg::transaction::{Subtransaction, isolation};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pgrx::prelude::*;
 
