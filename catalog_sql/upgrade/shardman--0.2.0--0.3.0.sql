@@ -132,11 +132,11 @@ CREATE OR REPLACE FUNCTION shardman.schema_objects() RETURNS TABLE (object text,
         WHERE NOT EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = u.refclassid AND d.objid = u.refobjid AND d.deptype = 'e')
     $$;
 
--- Leaves lose the rights that default privileges gave them.
+-- Leaves and the tables of unique keys lose the rights that default privileges gave them.
 WITH cleared AS (
     UPDATE pg_catalog.pg_class SET relacl = NULL
-    WHERE relacl IS NOT NULL AND starts_with(relname, 'shard_')
-      AND relnamespace IN ('shardman_data'::regnamespace, 'shardman_remote'::regnamespace,
+    WHERE relacl IS NOT NULL AND (starts_with(relname, 'shard_') OR relnamespace = 'shardman_unique'::regnamespace)
+      AND relnamespace IN ('shardman_data'::regnamespace, 'shardman_remote'::regnamespace, 'shardman_unique'::regnamespace,
                            'shardman_moving'::regnamespace, 'shardman_replica'::regnamespace)
     RETURNING oid)
 DELETE FROM pg_catalog.pg_shdepend

@@ -134,7 +134,7 @@ fn default_privileges_give_no_rights_on_partitions() -> anyhow::Result<()> {
         "SET shardman.broadcast_ddl = on; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO reader",
     )?;
     let granted = "SELECT count(*) FROM pg_class
-         WHERE relnamespace::regnamespace::text ~ '^shardman_(data|remote|replica)$' AND relkind IN ('r', 'p', 'f')
+         WHERE relnamespace::regnamespace::text ~ '^shardman_(data|remote|replica|unique)$' AND relkind IN ('r', 'p', 'f')
            AND has_table_privilege('reader', oid, 'SELECT')";
     for statement in [
         "CREATE TABLE t (id int PRIMARY KEY, e text UNIQUE) WITH (distributed_by = 'id', num_parts = 3, replicas = 1)",

@@ -113,7 +113,7 @@ fn opens(folder: &Path) -> anyhow::Result<()> {
         let validated = "UPDATE pg_constraint SET convalidated = true WHERE conname = 'named' AND coninhcount > 0 RETURNING 1";
         ensure!(!session.rows(validated)?.is_empty());
         // As default privileges did in the releases.
-        let leaves = "relkind = 'r' AND relnamespace = 'shardman_data'::regnamespace";
+        let leaves = "relkind IN ('r', 'p') AND relnamespace::regnamespace::text IN ('shardman_data', 'shardman_unique')";
         session.run(&format!(
             "UPDATE pg_class SET relacl = acldefault('r', relowner) || makeaclitem(0, relowner, 'SELECT', false)
              WHERE {leaves}"

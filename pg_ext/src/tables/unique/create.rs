@@ -18,6 +18,7 @@ use super::key::{Column, Key, SCHEMA, as_owner, keys_of};
 use crate::catalog::key_types::{check_key_collation, check_key_type};
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries, ranges, registry, replica_levels};
+use crate::partitions::created_leaf::without_default_rights;
 use crate::schema_change;
 use crate::schema_change::cutover_record::record_cutover;
 use crate::txn::statement_snapshot::with_latest_rows;
@@ -227,6 +228,8 @@ fn create_entry_table(mut key: Key) -> Result<(), Report> {
         "CREATE TABLE {} ({columns}, {kind} ({own})) WITH (distributed_by = '{placing}', num_parts = {parts}, replicas = {replicas})",
         key.kept_in
     ))?;
+    // pg_stats would show the key's values to roles that may not read its table.
+    without_default_rights(&key.kept_in)?.iter().try_for_each(|sql| run(sql))?;
     create_row_trigger(key.index, &name)?;
     run(&format!(
         "CREATE TRIGGER truncate_{name} AFTER TRUNCATE ON {} FOR EACH STATEMENT EXECUTE FUNCTION shardman.keep_unique('{name}')",
