@@ -6,7 +6,7 @@ use std::time::Duration;
 use regress::{Session, TestCluster, eventually, key_on_node};
 
 use crate::twins::are_refused;
-use crate::waiting::until;
+use crate::waiting::{pause_worker, until};
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -407,5 +407,22 @@ fn a_removed_server_applies_the_log_of_its_next_cluster_from_the_start() -> anyh
         three.run(&format!("INSERT INTO r VALUES ({id})"))?;
         assert_eq!(two.integer("SELECT count(*) FROM r")?, id);
     }
+    Ok(())
+}
+
+#[test]
+fn a_server_without_a_cluster_keeps_its_own_synchronous_standbys() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    assert_eq!(remove(&cluster.superuser(1)?, "2")?.0, "success");
+    cluster
+        .superuser(2)?
+        .run(r#"ALTER SYSTEM SET synchronous_standby_names = 'FIRST 1 ("mine")'"#)?;
+    cluster.on_node("stop", 2)?;
+    cluster.on_node("start", 2)?;
+    let two = eventually("its server is back", BOUND, || Ok(Some(cluster.superuser(2)?)))?;
+    // An idle supervisor has made its first check.
+    drop(pause_worker(&two, "keeper")?);
+    let kept = "SELECT count(*) FROM pg_file_settings WHERE setting LIKE '%\"mine\"%'";
+    assert_eq!(two.integer(kept)?, 1);
     Ok(())
 }

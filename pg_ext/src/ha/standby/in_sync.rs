@@ -34,6 +34,7 @@ pub struct FollowerMonitor {
     last_error: LastError,
     /// Whether, at the last check, another server could have been promoted in this one's place.
     is_cut_off: bool,
+    was_member: bool,
     /// The end of the flushed WAL at the last check.
     written: u64,
     seen: HashMap<String, SeenBefore>,
@@ -58,6 +59,7 @@ impl Default for FollowerMonitor {
             interval: FOLLOWER_IDLE_CHECK_INTERVAL,
             last_error: LastError::default(),
             is_cut_off: false,
+            was_member: false,
             written: 0,
             seen: HashMap::new(),
             last_note: 0,
@@ -121,8 +123,14 @@ impl FollowerMonitor {
     /// Checks the followers and takes the next step. Returns whether there are any.
     fn check_followers(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else {
-            return release_followers().map(|()| false);
+            // On a server that has not just left a cluster, `synchronous_standby_names` is its owner's.
+            if self.was_member {
+                release_followers()?;
+            }
+            self.was_member = false;
+            return Ok(false);
         };
+        self.was_member = true;
         let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::is_cut_off());
         if self.is_cut_off && !was_cut_off {
             // What clients read here could be outdated.
