@@ -170,3 +170,8 @@ CREATE VIEW shardman.transaction_counters AS
 COMMENT ON VIEW shardman.transaction_counters IS 'how transactions over several nodes have ended, by coordinator, since its server started: in one phase, in two, rolled back; participants that recovery finished; transactions that failed there to end a deadlock between nodes';
 
 GRANT SELECT ON shardman.lock_graph, shardman.dist_transactions, shardman.transaction_counters TO PUBLIC;
+
+CREATE FUNCTION shardman.planner_failures() RETURNS bigint
+    LANGUAGE c STRICT VOLATILE PARALLEL SAFE AS 'MODULE_PATHNAME', 'planner_failures_wrapper';
+COMMENT ON FUNCTION shardman.planner_failures() IS 'how often a fast path of the planner has failed on this node since its server started; the server log has the statements';
+GRANT EXECUTE ON FUNCTION shardman.planner_failures() TO PUBLIC;

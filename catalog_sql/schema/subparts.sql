@@ -121,7 +121,8 @@ CREATE FUNCTION shardman.subparts_due(relid regclass, at timestamptz DEFAULT pg_
             begins := date_bin(rule.step, kept_from, begins);
         END IF;
         WHILE begins <= at + rule.ahead * rule.step LOOP
-            ends := begins + rule.step;
+            -- Without a time zone, the hour in which the clocks go back is there only once.
+            ends := CASE rule.type WHEN 'timestamp'::regtype THEN (begins::timestamp + rule.step)::timestamptz ELSE begins + rule.step END;
             IF ends <= begins OR made >= 10000 OR passed >= 100000 THEN
                 RAISE EXCEPTION 'invalid rule for the subpartitions of %', relid USING ERRCODE = 'invalid_parameter_value',
                     DETAIL = CASE WHEN ends <= begins THEN format('A step of %s does not advance from %s.', rule.step, begins)

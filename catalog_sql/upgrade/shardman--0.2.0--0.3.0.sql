@@ -526,7 +526,8 @@ CREATE OR REPLACE FUNCTION shardman.subparts_due(relid regclass, at timestamptz 
             begins := date_bin(rule.step, kept_from, begins);
         END IF;
         WHILE begins <= at + rule.ahead * rule.step LOOP
-            ends := begins + rule.step;
+            -- Without a time zone, the hour in which the clocks go back is there only once.
+            ends := CASE rule.type WHEN 'timestamp'::regtype THEN (begins::timestamp + rule.step)::timestamptz ELSE begins + rule.step END;
             IF ends <= begins OR made >= 10000 OR passed >= 100000 THEN
                 RAISE EXCEPTION 'invalid rule for the subpartitions of %', relid USING ERRCODE = 'invalid_parameter_value',
                     DETAIL = CASE WHEN ends <= begins THEN format('A step of %s does not advance from %s.', rule.step, begins)
@@ -1066,3 +1067,8 @@ CREATE OR REPLACE FUNCTION shardman.local_leftovers() RETURNS jsonb
                               WHERE c.relname ~ ('^shard_' || t.table_id || '_.*_' || v.pnum || '(_s[0-9]+)?$')))
         SELECT coalesce(jsonb_agg(to_jsonb(f)), '[]') FROM found AS f
     $$;
+
+CREATE FUNCTION shardman.planner_failures() RETURNS bigint
+    LANGUAGE c STRICT VOLATILE PARALLEL SAFE AS 'MODULE_PATHNAME', 'planner_failures_wrapper';
+COMMENT ON FUNCTION shardman.planner_failures() IS 'how often a fast path of the planner has failed on this node since its server started; the server log has the statements';
+GRANT EXECUTE ON FUNCTION shardman.planner_failures() TO PUBLIC;

@@ -43,5 +43,5 @@ pub use ids::{
 pub use log_limits::LogLimits;
 pub use secrets::without_passwords;
 pub use server_description::{Mismatch, ServerDescription};
-pub use trigger_body::{lets_rows_pass, minds_its_row_only, names_used};
+pub use trigger_body::{assigns_field, lets_rows_pass, minds_its_row_only, names_used};
 pub use voters::{LogMember, VoterChange, next_leader, next_voter_change};

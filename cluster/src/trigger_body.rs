@@ -91,6 +91,8 @@ enum Token<'a> {
     Open,
     /// The semicolon that ends a statement.
     End,
+    /// `=`, or the colon of `:=`.
+    Equals,
     /// Anything else.
     Other,
 }
@@ -153,6 +155,32 @@ pub fn lets_rows_pass(source: &str) -> bool {
     !is_unreadable(source) && tokens.iter().enumerate().all(is_harmless)
 }
 
+/// Whether a trigger function visibly gives a field of the new row a value, or replaces the whole row. An assignment
+/// through an alias or an output parameter is not found.
+pub fn assigns_field(source: &str, field: &str) -> bool {
+    let is = |token: &Token<'_>, wanted: &[&str]| matches!(token, Token::Word(word) if wanted.iter().any(|it| word.eq_ignore_ascii_case(it)));
+    let tokens: Vec<_> = tokens(source).collect();
+    let is_target = |at: usize, next: &Token<'_>| {
+        // The targets of INTO are names with dots and commas between them, so two words in a row end the list.
+        let mut pairs = tokens[..=at].windows(2).rev();
+        let start = pairs.find(|it| !it.iter().any(|it| matches!(it, Token::Dot | Token::Other)));
+        let ends_statement =
+            |it: &Token<'_>| *it == Token::End || is(it, &["begin", "else", "loop", "then"]);
+        start.is_some_and(|it| is(&it[0], &["into", "strict"]))
+            || *next == Token::Equals && tokens[..at].last().is_some_and(ends_statement)
+    };
+    (0..tokens.len()).any(|at| match &tokens[at..] {
+        [new, Token::Dot, name, next, ..] => {
+            is(new, &["new"]) && is(name, &[field]) && is_target(at, next)
+        }
+        [word, row @ Token::Word(_), next, ..] if is(word, &["return"]) => {
+            is(row, &["row"]) || *next == Token::End && !is(row, &["new", "null", "old"])
+        }
+        [new, next, ..] => is(new, &["new"]) && is_target(at, next),
+        _ => false,
+    })
+}
+
 /// Every word that could be the name of a table or function, also in a body in SQL. `None` if the function
 /// may run a statement that its text does not spell out, or has a name that cannot be told here.
 pub fn names_used(source: &str) -> Option<Vec<String>> {
@@ -183,6 +211,8 @@ fn tokens(source: &str) -> impl Iterator<Item = Token<'_>> {
         Piece::Sign('.') if is_single(at) => Token::Dot,
         Piece::Sign('(') => Token::Open,
         Piece::Sign(';') => Token::End,
+        Piece::Sign('=') => Token::Equals,
+        Piece::Sign(':') if source[at..].starts_with(":=") => Token::Equals,
         _ => Token::Other,
     })
 }
@@ -190,6 +220,32 @@ fn tokens(source: &str) -> impl Iterator<Item = Token<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn assignments_to_a_field_are_told_from_reads() {
+        let assigns = |body: &str| assigns_field(&format!("BEGIN {body}; RETURN NEW; END"), "org");
+        for body in [
+            "NEW.org := 1",
+            "IF true THEN new.\"org\" = 1; END IF",
+            "SELECT 1, 2 INTO NEW.n, NEW.org FROM t",
+            "SELECT * INTO STRICT NEW FROM t",
+            "NEW := OLD",
+            "RETURN copy",
+            "RETURN ROW(1, 2)",
+        ] {
+            assert!(assigns(body), "{body}");
+        }
+        for body in [
+            "NEW.n := NEW.org",
+            "NEW.n := CASE WHEN true THEN NEW.org ELSE NEW::text END",
+            "IF NEW.org = 1 THEN RETURN NULL; END IF",
+            "SELECT 1 INTO NEW.n FROM t WHERE t.org = NEW.org",
+            "INSERT INTO t VALUES (1, NEW.org)",
+            "RETURN CASE WHEN true THEN OLD ELSE NEW END",
+        ] {
+            assert!(!assigns(body), "{body}");
+        }
+    }
 
     #[test]
     fn names_are_known_unless_a_statement_is_composed() {

@@ -38,13 +38,16 @@ pub use cluster_map::{
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
 pub use modify::{
-    Readers, begin_counting, end_counting, modified_by_trigger, note_readers_of_copy,
-    process_reports, process_reports_now, within_trigger,
+    ChangedRows, Readers, RemoteWriter, RowChange, Writing, begin_counting, end_counting,
+    modified_by_trigger, note_readers_of_copy, process_reports, process_reports_now,
+    within_trigger,
 };
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;
 pub use router::column_ref::OwnColumn;
-pub use row_triggers::{FiredBySender, columns_of, event_of, report, report_rows, triggers_in};
+pub use row_triggers::{
+    FiredBySender, columns_of, event_of, report, report_rows, triggers_assign, triggers_in,
+};
 pub use scan::{borrow_statistics, choose_row_locks, restore_row_locks};
 pub use session::{
     LookingAhead, RESERVED as RESERVED_NAMES, at_subtransaction, at_transaction, init,

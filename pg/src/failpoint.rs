@@ -10,14 +10,23 @@ use std::sync::LazyLock;
 static DIRECTORY: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("SHARDMAN_FAILPOINTS").map(PathBuf::from));
 
-/// Stops this process if the file `NAME.failpoint` exists, and renames that to `NAME.PID`, so that only one process
-/// stops.
+/// Whether the file `NAME.failpoint` exists. It is renamed to `NAME.PID`, so that only one process finds it.
+fn is_armed(name: impl Display) -> bool {
+    let Some(directory) = &*DIRECTORY else { return false };
+    let armed = directory.join(format!("{name}.failpoint"));
+    std::fs::rename(&armed, armed.with_extension(std::process::id().to_string())).is_ok()
+}
+
+/// Stops this process if the failpoint is armed.
 #[allow(unsafe_code)]
 pub fn reach(name: impl Display) {
-    let Some(directory) = &*DIRECTORY else { return };
-    let armed = directory.join(format!("{name}.failpoint"));
-    if std::fs::rename(&armed, armed.with_extension(std::process::id().to_string())).is_ok() {
+    if is_armed(name) {
         // SAFETY: `raise` takes no pointer, and this signal runs no handler.
         unsafe { libc::raise(libc::SIGSTOP) };
     }
+}
+
+/// Panics if the failpoint is armed, as a bug would.
+pub fn panic_at(name: &str) {
+    assert!(!is_armed(name), "failpoint {name} is armed");
 }

@@ -9,6 +9,7 @@ pub mod compat;
 pub mod copy_progress;
 pub mod error;
 pub mod error_context;
+pub mod executor;
 pub mod failpoint;
 pub mod functions;
 pub mod guc;

@@ -5,7 +5,8 @@ use std::ptr::null_mut;
 
 use pgrx::pg_sys::{self, NodeTag, Plan, PlannedStmt};
 
-use crate::lists::{cells, ints};
+use crate::lists::{cells, ints, list_of};
+use crate::nodes::make_node;
 
 /// Visits the nodes of a plan, parents first. Sub-selects and combinations of bitmaps are not entered.
 ///
@@ -65,5 +66,41 @@ pub unsafe fn inherit_init_plan_parameters(statement: *mut PlannedStmt) {
         for plan in cells::<Plan>(subplans).chain([(*statement).planTree]) {
             for_each_plan_node(plan, &mut inherit);
         }
+    }
+}
+
+/// Materializes a plan's rows so that a cursor can scroll back.
+///
+/// # Safety
+/// `plan` is the top of a finished plan.
+pub unsafe fn materialize(plan: *mut Plan) -> *mut Plan {
+    // SAFETY: only nodes that are allocated here are written.
+    unsafe {
+        let material: *mut pg_sys::Material = make_node(NodeTag::T_Material);
+        let top = &raw mut (*material).plan;
+        (*top).targetlist = list_of(outputs_of(plan));
+        (*top).startup_cost = (*plan).startup_cost;
+        (*top).total_cost = (*plan).total_cost;
+        (*top).plan_rows = (*plan).plan_rows;
+        (*top).plan_width = (*plan).plan_width;
+        (*top).lefttree = plan;
+        // The nodes below are numbered from 0.
+        (*top).plan_node_id = -1;
+        top
+    }
+}
+
+/// New target entries with which the node above a finished plan reads its columns.
+///
+/// # Safety
+/// `plan` is valid, and outlives the result.
+pub unsafe fn outputs_of(plan: *mut Plan) -> impl Iterator<Item = *mut pg_sys::TargetEntry> {
+    // SAFETY: only the copies are changed.
+    unsafe {
+        cells::<pg_sys::TargetEntry>((*plan).targetlist).map(|entry| {
+            let copy = pg_sys::flatCopyTargetEntry(entry);
+            (*copy).expr = pg_sys::makeVarFromTargetEntry(pg_sys::OUTER_VAR, entry).cast();
+            copy
+        })
     }
 }

@@ -82,6 +82,8 @@ pub enum Access<'a> {
     Committed,
     /// Like `Write`, but a transaction id is assigned only if the statement writes on this server.
     Transaction,
+    /// Like `Transaction`, but AFTER triggers fire with those of the running statement, as for a foreign key's action.
+    Action,
     /// Only reads, and sees what the running statement sees.
     Active,
     /// Only reads, with the snapshot that the function returns once the statement is parsed.
@@ -107,7 +109,7 @@ impl Access<'_> {
                 Access::Latest if is_outdated && !pg_sys::IsInParallelMode() => {
                     (pg_sys::GetLatestSnapshot(), false)
                 }
-                Access::Latest | Access::Transaction => (null_mut(), false),
+                Access::Latest | Access::Transaction | Access::Action => (null_mut(), false),
                 Access::Committed => {
                     pg_sys::CommandCounterIncrement();
                     (pg_sys::GetLatestSnapshot(), false)
@@ -146,7 +148,7 @@ impl Query<'_> {
                     snapshot,
                     null_mut(),
                     is_read_only,
-                    !is_read_only,
+                    !is_read_only && !matches!(access, Access::Action),
                     0,
                 ))?;
                 let mut rows =

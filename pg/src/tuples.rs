@@ -68,11 +68,30 @@ pub unsafe fn form_tuple(
         (*heap).t_xmin = system.xmin.into();
         (*heap).t_xmax = system.xmax.into();
         (*heap).t_field3.t_cid = system.command;
+        mark_as_stored(tuple, system.ctid.unwrap_or((*tuple).t_self));
+        tuple
+    }
+}
+
+/// Gives a formed tuple the system columns of another one.
+///
+/// # Safety
+/// `from` is a stored tuple or was made by [`form_tuple`], and `to` may be modified.
+pub unsafe fn copy_system_columns(from: pg_sys::HeapTuple, to: pg_sys::HeapTuple) {
+    // SAFETY: both tuples have a header.
+    unsafe {
+        (*(*to).t_data).t_choice = (*(*from).t_data).t_choice;
+        mark_as_stored(to, (*from).t_self);
+    }
+}
+
+/// SAFETY: `tuple` is valid and may be modified.
+unsafe fn mark_as_stored(tuple: pg_sys::HeapTuple, ctid: pg_sys::ItemPointerData) {
+    // SAFETY: the header belongs to the tuple.
+    unsafe {
         // Recent minor releases mark a row value by these two bits, and keep its type's version in `t_ctid`.
         (*(*tuple).t_data).t_infomask &=
             !(pg_sys::HEAP_XMAX_COMMITTED | pg_sys::HEAP_XMAX_INVALID) as u16;
-        (*tuple).t_self = system.ctid.unwrap_or((*tuple).t_self);
-        (*(*tuple).t_data).t_ctid = (*tuple).t_self;
-        tuple
+        ((*tuple).t_self, (*(*tuple).t_data).t_ctid) = (ctid, ctid);
     }
 }

@@ -17,6 +17,7 @@ static DEFAULT_DISTRIBUTION: GucSetting<DefaultDistribution> =
 static BROADCAST_DDL: GucSetting<bool> = GucSetting::<bool>::new(false);
 static DATABASE: GucSetting<Option<CString>> =
     GucSetting::<Option<CString>>::new(Some(c"postgres"));
+static CHECK_PLANS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static ENABLE_NODE_STATEMENTS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_ROUTER: GucSetting<bool> = GucSetting::<bool>::new(true);
 static GLOBAL_ADVISORY_LOCKS: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -94,6 +95,11 @@ pub fn database() -> String {
 /// Whether each node runs what it can do by itself as one statement.
 pub fn enable_node_statements() -> bool {
     ENABLE_NODE_STATEMENTS.get()
+}
+
+/// Whether the rows of queries are compared with those of the general plan.
+pub fn check_plans() -> bool {
+    CHECK_PLANS.get()
 }
 
 /// Whether point statements are planned without the partition planner.
@@ -423,6 +429,17 @@ fn define_global_advisory_locks() {
             c"Has pg_advisory_lock and its like lock on all nodes.",
             c"For migration tools and job queues that rely on them. Off, they lock on the node that the client is connected to.",
             &GLOBAL_ADVISORY_LOCKS,
+            GucContext::Userset,
+            GucFlags::default(),
+            None,
+            Some(forget_plans),
+            None,
+        );
+        GucRegistry::define_bool_guc_with_hooks(
+            c"shardman.check_plans",
+            c"Compares the rows of each query on sharded tables with those of the general plan.",
+            c"A warning reports a difference. The query runs three times. Queries that write, lock rows, take samples or call volatile functions are not checked.",
+            &CHECK_PLANS,
             GucContext::Userset,
             GucFlags::default(),
             None,

@@ -35,7 +35,9 @@ impl Tolerated {
 
     fn is_internal_error(&self, line: &str) -> bool {
         line.contains("] XX000 ")
-            && (line.contains(" ERROR:  ") || line.contains(" FATAL:  "))
+            && [" ERROR:  ", " FATAL:  ", " LOG:  fast path "]
+                .iter()
+                .any(|level| line.contains(level))
             && !self.internal_errors.iter().any(|message| line.contains(message))
     }
 }

@@ -40,3 +40,7 @@ pub use subparts::{Range, Retention, SecondLevel, Subpart, parse_ranges, subpart
 /// The comment in front of a DELETE whose row is inserted into another partition next. A node that does
 /// not know it deletes the row all the same.
 pub const MOVES_ROW: &str = "/* moves the row */ ";
+
+/// The comment in front of the statements that a write via the parent causes. For a partition, it leaves the actions of
+/// foreign keys to the sender, and precedes [`MOVES_ROW`]. A statement for a sharded table writes via the parent, too.
+pub const VIA_PARENT: &str = "/* via the parent */ ";

@@ -29,6 +29,10 @@ pub unsafe fn begin(
 ) -> Result<(), Error> {
     // SAFETY: `node` and `info` live as long as the statement. The plan is null for COPY, which is checked before use.
     unsafe {
+        // A `pg::routing::Routing` only asks where rows belong.
+        if (*node).operation == CmdType::CMD_NOTHING {
+            return Ok(());
+        }
         let plan: *mut pg_sys::ModifyTable = (*node).ps.plan.cast();
         let estate = (*node).ps.state;
         let is_update = !plan.is_null() && (*plan).operation == CmdType::CMD_UPDATE;

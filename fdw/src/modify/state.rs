@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use cluster::sharding::MOVES_ROW;
+use cluster::sharding::{MOVES_ROW, VIA_PARENT};
 use cluster::txn::SnapshotName;
 use pg::attributes::{Attribute, attributes};
 use pg::strings::bytes_of;
@@ -24,7 +24,7 @@ use super::transition::Transition;
 use crate::deparse::{copy_statement, delete_statement, insert_statement, update_statement};
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
-use crate::row_triggers::alias_of;
+use crate::row_triggers::{ALL_FIRED, alias_of};
 use crate::session::{self, Autocommit, Request, Slot, Statement, StatementSnapshot, Target};
 use crate::transport::{Reply, Ticket};
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
@@ -256,6 +256,13 @@ impl ModifyState {
     pub unsafe fn of<'a>(info: *mut pg_sys::ResultRelInfo) -> Option<&'a mut ModifyState> {
         // SAFETY: `ri_FdwState` of `info` is null or a `ModifyState` that is not borrowed.
         unsafe { (*info).ri_FdwState.cast::<ModifyState>().as_mut() }
+    }
+
+    /// Has the node leave the table's triggers and the actions of foreign keys to this one.
+    pub fn write_via_parent(&mut self, moves_row: bool) {
+        self.target.sql_name.extend([b" AS ", ALL_FIRED.to_bytes()].concat());
+        let moves = if moves_row { MOVES_ROW } else { "" };
+        self.one_row.sql = [VIA_PARENT.as_bytes(), moves.as_bytes(), &self.sql(1)].concat().into();
     }
 
     /// The SQL for `rows` rows.

@@ -7,6 +7,7 @@ use std::ptr::null_mut;
 use pg::lists::{cells, entry_at};
 use pg::nodes::{column_like, make_node};
 use pg::plan_dependencies::plan_expression;
+use pg::plans::materialize;
 use pg::syscache::relation_kind;
 use pg::{Error, Report, compat};
 use pgrx::pg_sys::{self, CmdType, Node, NodeTag, RTEKind};
@@ -80,27 +81,6 @@ fn planned(plan: *mut pg_sys::PlannedStmt, repetition: Repetition) -> Planned {
     match repetition {
         Repetition::Once => Planned::Statement(plan),
         Repetition::EachPartition(_) => Planned::EachPartition(plan),
-    }
-}
-
-/// Materializes a plan's rows so that a cursor can scroll back: a remote statement is read only once.
-unsafe fn materialize(plan: *mut pg_sys::Plan) -> *mut pg_sys::Plan {
-    // SAFETY: only nodes that are allocated here are written.
-    unsafe {
-        let material: *mut pg_sys::Material = make_node(NodeTag::T_Material);
-        let top = &raw mut (*material).plan;
-        for entry in cells::<pg_sys::TargetEntry>((*plan).targetlist) {
-            let copy: *mut pg_sys::TargetEntry = pg_sys::copyObjectImpl(entry.cast()).cast();
-            (*copy).expr = pg_sys::makeVarFromTargetEntry(pg_sys::OUTER_VAR, entry).cast();
-            (*top).targetlist = pg_sys::lappend((*top).targetlist, copy.cast());
-        }
-        (*top).startup_cost = (*plan).startup_cost;
-        (*top).total_cost = (*plan).total_cost;
-        (*top).plan_rows = (*plan).plan_rows;
-        (*top).plan_width = (*plan).plan_width;
-        (*top).lefttree = plan;
-        (*plan).plan_node_id = 1;
-        top
     }
 }
 

@@ -36,7 +36,7 @@ pub use reported::{are_any, check_all_fired, forget, note, take};
 /// The aliases of a leaf whose row triggers the sender of the statement fires.
 const BEFORE_FIRED: &CStr = c"before_fired_by_sender";
 const AFTER_FIRED: &CStr = c"after_fired_by_sender";
-const ALL_FIRED: &CStr = c"fired_by_sender";
+pub const ALL_FIRED: &CStr = c"fired_by_sender";
 
 const ROW: i16 = pg_sys::TRIGGER_TYPE_ROW as i16;
 const BEFORE: i16 = pg_sys::TRIGGER_TYPE_BEFORE as i16;
@@ -53,6 +53,9 @@ pub struct FiredBySender {
 }
 
 impl FiredBySender {
+    /// All row triggers that belong to the table rather than to a partition.
+    pub const ALL: FiredBySender = FiredBySender { before: true, after: true };
+
     /// # Safety
     /// `triggers` is a valid descriptor of the parent or of a leaf.
     unsafe fn of(triggers: &TriggerDesc) -> FiredBySender {
@@ -134,6 +137,32 @@ pub unsafe fn fire_for_columns(triggers: *const TriggerDesc, assigned: &[i16]) -
                 })
             })
     }
+}
+
+/// Whether a BEFORE ROW trigger for one of the commands assigns to one of the columns, as far as its text shows.
+///
+/// # Safety
+/// `table` is locked.
+pub unsafe fn triggers_assign(
+    table: pg_sys::Oid,
+    commands: &[CmdType::Type],
+    columns: &[String],
+) -> bool {
+    let fires = |it: &&Trigger| {
+        let is_for = |command: &CmdType::Type| {
+            *command != CmdType::CMD_DELETE && it.tgtype & event_of(*command) != 0
+        };
+        is_users(it, BEFORE) && !is_disabled(it) && commands.iter().any(is_for)
+    };
+    // SAFETY: the functions are copied while the table is open.
+    let functions: Vec<_> = unsafe {
+        let relation = pg_sys::table_open(table, pg_sys::NoLock as i32);
+        let triggers = (*relation).trigdesc.as_ref().map_or(&[][..], |it| triggers_in(it));
+        let functions = triggers.iter().filter(fires).map(|it| it.tgfoid).collect();
+        pg_sys::table_close(relation, pg_sys::NoLock as i32);
+        functions
+    };
+    functions.iter().any(|function| columns.iter().any(|column| reach::assigns(*function, column)))
 }
 
 /// The bit of a command in the type of a trigger.

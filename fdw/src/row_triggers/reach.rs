@@ -43,6 +43,8 @@ const OF_THE_NODE: [&str; 17] = [
 thread_local! {
     /// The reach of each function; cleared when any function changes.
     static KNOWN: RefCell<HashMap<Oid, Reach>> = RefCell::default();
+    /// Whether a function assigns to a field; cleared when any function changes.
+    static ASSIGNED: RefCell<HashMap<(Oid, String), bool>> = RefCell::default();
     /// Whether each WHEN condition depends on more than the row; cleared when any function changes.
     static CONDITIONS: RefCell<HashMap<CString, bool>> = RefCell::default();
 }
@@ -70,7 +72,7 @@ unsafe extern "C-unwind" fn forget(_arg: Datum, _cache: i32, _hash: u32) {
         known.try_borrow_mut().is_ok_and(|mut known| !std::mem::take(&mut *known).is_empty())
     });
     // A plan says where triggers fire, but PostgreSQL does not count their functions among what it depends on.
-    if was_any_known {
+    if !ASSIGNED.take().is_empty() || was_any_known {
         syscache::invalidate_plans();
     }
 }
@@ -120,15 +122,32 @@ fn reach_of_function(function: Oid) -> Reach {
     reach
 }
 
-/// Analyses the source of a function. Only PL/pgSQL can be analysed.
+/// Whether the text of a trigger function assigns to a field of the new row.
+pub fn assigns(function: Oid, field: &str) -> bool {
+    let key = (function, field.to_owned());
+    ASSIGNED.with_borrow(|known| known.get(&key).copied()).unwrap_or_else(|| {
+        let assigns = source_of(function).is_some_and(|it| cluster::assigns_field(&it, field));
+        ASSIGNED.with_borrow_mut(|known| known.insert(key, assigns));
+        assigns
+    })
+}
+
 fn analyse_function(function: Oid) -> Reach {
     const UNKNOWN: Reach = Reach { is_beyond_row: true, may_skip_row: true };
+    source_of(function).map_or(UNKNOWN, |source| Reach {
+        is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless),
+        may_skip_row: !cluster::lets_rows_pass(&source),
+    })
+}
+
+/// The text of a function in PL/pgSQL, the only language that can be analysed.
+fn source_of(function: Oid) -> Option<String> {
     // SAFETY: guarded lookups in a transaction; the entry is released after its text was copied.
     unsafe {
         let plpgsql = pg_sys::get_language_oid(c"plpgsql".as_ptr(), true);
         let entry = pg_sys::SearchSysCache1(PROCOID as i32, Datum::from(function));
         if entry.is_null() {
-            return UNKNOWN;
+            return None;
         }
         let mut is_null = false;
         let number = pg_sys::Anum_pg_proc_prosrc as i16;
@@ -136,12 +155,7 @@ fn analyse_function(function: Oid) -> Reach {
         let source = (!is_null).then(|| bytes_of(pg_sys::text_to_cstring(source.cast_mut_ptr())));
         let language = (*pg_sys::GETSTRUCT(entry).cast::<pg_sys::FormData_pg_proc>()).prolang;
         pg_sys::ReleaseSysCache(entry);
-        let Some(source) = source.filter(|_| language == plpgsql) else { return UNKNOWN };
-        let source = String::from_utf8_lossy(&source);
-        Reach {
-            is_beyond_row: !cluster::minds_its_row_only(&source, is_harmless),
-            may_skip_row: !cluster::lets_rows_pass(&source),
-        }
+        source.filter(|_| language == plpgsql).map(|it| String::from_utf8_lossy(&it).into_owned())
     }
 }
 

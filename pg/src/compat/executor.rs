@@ -202,3 +202,63 @@ pub unsafe fn compress(value: pg_sys::Datum, method: std::ffi::c_char) -> Option
     };
     (!compressed.is_null()).then_some(compressed)
 }
+
+/// Which indexes need entries for an updated row. The default is none.
+#[cfg(feature = "pg15")]
+pub type UpdateIndexes = bool;
+/// Which indexes need entries for an updated row. The default is none.
+#[cfg(not(feature = "pg15"))]
+pub type UpdateIndexes = pg_sys::TU_UpdateIndexes::Type;
+
+/// Every index needs an entry.
+#[cfg(feature = "pg15")]
+pub const ALL_INDEXES: UpdateIndexes = true;
+/// Every index needs an entry.
+#[cfg(not(feature = "pg15"))]
+pub const ALL_INDEXES: UpdateIndexes = pg_sys::TU_UpdateIndexes::TU_All;
+
+/// Makes the index entries of a stored row, and returns the deferrable indexes that have to be rechecked.
+///
+/// # Safety
+/// The indexes of `info` are open, and `row` has just been stored in it.
+pub unsafe fn insert_index_entries(
+    estate: *mut EState,
+    info: *mut ResultRelInfo,
+    row: *mut TupleTableSlot,
+    indexes: UpdateIndexes,
+) -> *mut pg_sys::List {
+    if indexes == UpdateIndexes::default() {
+        return null_mut();
+    }
+    // SAFETY: the slot has the row's ctid.
+    unsafe {
+        pg_sys::ExecInsertIndexTuples(
+            info,
+            row,
+            estate,
+            false,
+            false,
+            null_mut(),
+            null_mut(),
+            #[cfg(not(feature = "pg15"))]
+            (indexes != ALL_INDEXES),
+        )
+    }
+}
+
+/// Runs a statement until it has returned all its rows.
+///
+/// # Safety
+/// `statement` has been started, and has not run yet.
+pub unsafe fn run_to_end(statement: *mut pg_sys::QueryDesc) {
+    // SAFETY: a count of 0 means no limit.
+    unsafe {
+        pg_sys::ExecutorRun(
+            statement,
+            pg_sys::ScanDirection::ForwardScanDirection,
+            0,
+            #[cfg(not(feature = "pg18"))]
+            true,
+        )
+    }
+}

@@ -25,11 +25,14 @@ pub use commands::{
     truncate, truncate_guarded, was_granted,
 };
 pub use executor::{
-    begin_range_table, compress, fire_before_delete, fire_before_update,
-    fire_before_update_guarded, forget_generated, map_to_partition, returns_old,
+    ALL_INDEXES, UpdateIndexes, begin_range_table, compress, fire_before_delete,
+    fire_before_update, fire_before_update_guarded, forget_generated, insert_index_entries,
+    map_to_partition, returns_old, run_to_end,
 };
 pub use groups::{GROUPS_ARE_ENTRIES, name_groups, spell_groups_out};
-pub use paths::{ForeignPath, join_path, members, scan_path, strategy, upper_path};
+pub use paths::{
+    ForeignPath, join_path, members, modify_parent_only, scan_path, strategy, upper_path,
+};
 pub use permissions::{
     Permissions, add_to_plan, may_use_schema, permissions, permissions_of_running,
     put_range_table_first, take_permissions, take_range_table, user_of_target,
@@ -45,7 +48,7 @@ pub use trees::{
     may_be_null, merge_condition, merge_condition_place, mutate_expression, mutate_query,
     replace_columns, updated_by_statement, user_of, without_joins,
 };
-pub use tuples::{attribute, attribute_map, attributes, form_minimal_tuple};
+pub use tuples::{attribute, attribute_map, attributes, form_minimal_tuple, full_attribute_map};
 
 /// The OID of `pg_ts_config`, which the bindings lack.
 pub const TEXT_SEARCH_CONFIGURATIONS: pg_sys::Oid = pg_sys::Oid::from_u32(3602);

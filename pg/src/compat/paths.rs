@@ -143,3 +143,31 @@ pub unsafe fn strategy(key: *const pg_sys::PathKey) -> i32 {
         }
     }
 }
+
+/// Makes the table that a statement names the only result relation of its path, as if it had no partitions.
+///
+/// # Safety
+/// `path` is a final path of `root`.
+pub unsafe fn modify_parent_only(
+    root: *mut pg_sys::PlannerInfo,
+    path: *mut pg_sys::ModifyTablePath,
+) {
+    // SAFETY: each of the path's lists is empty, or has an element for each result relation.
+    unsafe {
+        let (query, path) = (&*(*root).parse, &mut *path);
+        path.rootRelation = 0;
+        path.resultRelations = pg_sys::lappend_int(std::ptr::null_mut(), query.resultRelation);
+        for (list, of_parent) in [
+            (&mut path.updateColnosLists, (*root).update_colnos),
+            (&mut path.withCheckOptionLists, query.withCheckOptions),
+            (&mut path.returningLists, query.returningList),
+            (&mut path.mergeActionLists, query.mergeActionList),
+            #[cfg(not(any(feature = "pg15", feature = "pg16")))]
+            (&mut path.mergeJoinConditions, query.mergeJoinCondition.cast()),
+        ] {
+            if !list.is_null() {
+                *list = pg_sys::lappend(std::ptr::null_mut(), of_parent.cast());
+            }
+        }
+    }
+}

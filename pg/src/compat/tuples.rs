@@ -78,3 +78,19 @@ pub unsafe fn attribute_map(from: TupleDesc, to: TupleDesc) -> *mut pg_sys::Attr
         )
     }
 }
+
+/// Like [`attribute_map`], but never null.
+///
+/// # Safety
+/// Both are valid.
+pub unsafe fn full_attribute_map(from: TupleDesc, to: TupleDesc) -> *mut pg_sys::AttrMap {
+    // SAFETY: the descriptors are only read.
+    unsafe {
+        pg_sys::build_attrmap_by_name(
+            from,
+            to,
+            #[cfg(not(feature = "pg15"))]
+            false,
+        )
+    }
+}

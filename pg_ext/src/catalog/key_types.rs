@@ -33,6 +33,15 @@ pub fn check_key_type(column: &str, type_oid: pg_sys::Oid) -> Result<(), Report>
     Ok(())
 }
 
+/// The type that stands for all whose equal values have the same hash as those of this one.
+pub fn hashed_as(type_oid: pg_sys::Oid) -> pg_sys::Oid {
+    match fdw::base_type(type_oid, -1).0 {
+        pg_sys::INT2OID | pg_sys::INT4OID => pg_sys::INT8OID,
+        pg_sys::VARCHAROID => pg_sys::TEXTOID,
+        other => other,
+    }
+}
+
 /// Refuses a key whose equal values could be in different partitions.
 pub fn check_key_collation(
     column: &str,

@@ -7,6 +7,7 @@
 
 pub mod alter_table;
 pub mod common;
+pub mod copy_freeze;
 pub mod copy_out;
 pub mod create_table;
 pub mod deferral;

@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use super::coming_from::polarx_server;
 use crate::catalog::database;
 use crate::catalog::own_work::OwnWork;
-use crate::ddl::alter_table::{self, storage};
+use crate::ddl::alter_table::{self, key_type, storage};
 use crate::ddl::common::only::WholeTable;
 use crate::ddl::common::recheck::Recheck;
 use crate::ddl::common::step::{Finish, Received, Step};
@@ -29,8 +29,8 @@ use crate::ddl::restore::{pg_dump, pg_upgrade};
 use crate::ddl::roles::node_role;
 use crate::ddl::sequences::{self, options};
 use crate::ddl::{
-    copy_out, create_table, deferral, distribute, guards, maintenance, own_extension, ranges,
-    schemas, tablespace, truncate,
+    copy_freeze, copy_out, create_table, deferral, distribute, guards, maintenance, own_extension,
+    ranges, schemas, tablespace, truncate,
 };
 use crate::node::serving;
 use crate::node::session_kind::is_node_session;
@@ -58,7 +58,11 @@ pub unsafe fn before_utility(
         let needs_no_catalogue = pg_sys::IsAbortedTransactionBlockState()
             || session::is_major_upgrade()
             || !database::in_cluster_database();
-        if needs_no_catalogue { Ok(step) } else { keyless::around(pstmt, context, step) }
+        if needs_no_catalogue {
+            return Ok(step);
+        }
+        key_type::check((*pstmt).utilityStmt)?;
+        keyless::around(pstmt, context, step)
     }
 }
 
@@ -261,12 +265,16 @@ unsafe fn step_for(
                 late_actions::before_copy(statement.cast())?;
                 old_snapshots::check_snapshot_of_copy(statement.cast())?;
                 fdw::note_readers_of_copy(statement.cast());
-                match sequence::before_copy(statement.cast())? {
-                    Some(defaults) => Ok(Step::run_then(Finish::local(move || {
+                let finish = sequence::before_copy(statement.cast())?.map(|defaults| {
+                    Finish::local(move || {
                         defaults.take_back();
                         Ok(())
-                    }))),
-                    None => copy_out::before(pstmt),
+                    })
+                });
+                match (copy_freeze::without_option(pstmt)?, finish) {
+                    (Some(statement), finish) => Ok(Step::Run { statement, finish }),
+                    (None, Some(finish)) => Ok(Step::run_then(finish)),
+                    (None, None) => copy_out::before(pstmt),
                 }
             }
             NodeTag::T_CreateTableAsStmt => {

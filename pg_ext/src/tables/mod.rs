@@ -1,5 +1,5 @@
-//! What runs when rows change: replicated tables, row logs, unique and foreign keys across nodes, sequences and
-//! triggers.
+//! What runs when rows change: replicated tables, row logs, unique and foreign keys across nodes, sequences,
+//! triggers, and writes via the parent.
 
 mod calls;
 mod portable;
@@ -11,3 +11,4 @@ pub mod row_log;
 pub mod sequence;
 pub mod triggers;
 pub mod unique;
+pub mod via_parent;

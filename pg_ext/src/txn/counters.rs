@@ -1,5 +1,4 @@
-//! How this node's distributed transactions have ended since the server
-//! started.
+//! How this node's distributed transactions have ended since the server started, and how often a planner has failed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,13 +6,14 @@ use fdw::Ended;
 use pg::shared_memory::Shared;
 use pgrx::prelude::*;
 
-/// The numbers of transactions by outcome, in shared memory.
+/// The counters, in shared memory.
 pub struct Counters {
     one_phase: AtomicU64,
     two_phase: AtomicU64,
     aborted: AtomicU64,
     recovered: AtomicU64,
     deadlocks: AtomicU64,
+    planner_failures: AtomicU64,
 }
 
 #[allow(unsafe_code)]
@@ -60,4 +60,16 @@ fn local_transaction_counters() -> pgrx::JsonB {
         "recovered": read(|c| &c.recovered),
         "deadlocks": read(|c| &c.deadlocks),
     }))
+}
+
+/// Counts a fast path of the planner that has failed.
+pub fn note_planner_failure() {
+    if let Some(counters) = COUNTERS.get() {
+        counters.planner_failures.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[pg_extern(sql = false)]
+fn planner_failures() -> i64 {
+    COUNTERS.get().map_or(0, |counters| counters.planner_failures.load(Ordering::Relaxed) as i64)
 }

@@ -41,9 +41,9 @@ fn a_writer_that_waited_for_a_moved_row_gets_a_serialization_failure() -> anyhow
          CREATE TABLE triggered (id int, n int) WITH (distributed_by = 'id', num_parts = 3);
          CREATE TABLE fired (what text) WITH (replicated);
          CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
-             AS 'BEGIN INSERT INTO fired VALUES (tg_when); RETURN old; END';
-         CREATE TRIGGER early BEFORE DELETE ON triggered FOR EACH ROW EXECUTE FUNCTION note();
-         CREATE TRIGGER late AFTER DELETE ON triggered FOR EACH ROW EXECUTE FUNCTION note()",
+             AS 'BEGIN INSERT INTO fired VALUES (tg_when); RETURN new; END';
+         CREATE TRIGGER early BEFORE UPDATE ON triggered FOR EACH ROW EXECUTE FUNCTION note();
+         CREATE TRIGGER late AFTER UPDATE ON triggered FOR EACH ROW EXECUTE FUNCTION note()",
     )?;
     for table in ["plain", "ranged", "triggered"] {
         let (from, to) = (key_on_node(&cluster, table, 2)?, key_on_node(&cluster, table, 3)?);

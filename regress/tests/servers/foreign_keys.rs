@@ -99,7 +99,7 @@ fn rows_reference_rows_through_every_node() -> anyhow::Result<()> {
     }
     nodes[2].run("DELETE FROM orders WHERE id > 20")?;
     assert_eq!(nodes[0].integer("SELECT count(*) FROM lines")?, 40);
-    stage.fails(0, "UPDATE orders SET id = id + 1000", "0A000")?;
+    stage.fails(0, "UPDATE orders SET id = id + 1000", "23503")?;
     stage.fails(1, "TRUNCATE orders", "0A000")?;
     nodes[1].run("BEGIN; TRUNCATE orders CASCADE")?;
     assert_eq!(nodes[1].integer("SELECT count(*) FROM lines")?, 0);
@@ -348,6 +348,8 @@ fn a_row_does_not_move_past_the_restriction_of_a_deferred_key() -> anyhow::Resul
          INSERT INTO p VALUES (3); INSERT INTO c VALUES (3)",
     )?;
     let error = session.failure("UPDATE p SET k = 41; INSERT INTO p VALUES (3)")?;
-    assert_eq!(error.code().code(), "0A000");
+    let restricted =
+        if session.integer("SHOW server_version_num")? < 180000 { "23503" } else { "23001" };
+    assert_eq!(error.code().code(), restricted);
     Ok(())
 }

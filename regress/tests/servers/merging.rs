@@ -2,10 +2,9 @@
 //! through every node, whatever the source is.
 
 use anyhow::ensure;
-use regress::{Answer, Session, TestCluster, db_error, key_on_node};
+use regress::{Answer, Session, TestCluster, db_error};
 
 use crate::privileges::administer;
-use crate::twins::are_unsupported;
 
 /// `{t}` is the target, `{s}` a colocated source and `{r}` a replicated one; rows stay
 /// from one statement to the next.
@@ -80,23 +79,6 @@ const STATEMENTS: &[&str] = &[
     "MERGE INTO {t} AS t USING {s} AS s ON t.id = s.id
          WHEN MATCHED AND t.twice > 10 THEN UPDATE SET s2 = 'p', v = s.n WHEN MATCHED THEN DELETE
          WHEN NOT MATCHED THEN INSERT (s2, id, v) VALUES ('n', s.id, s.n)",
-];
-
-/// What is refused, with a part of the reason.
-const REFUSED: &[(&str, &str)] = &[
-    ("MERGE INTO s0 AS t USING c0 AS s ON t.v = s.n WHEN MATCHED THEN DELETE", "does not equate"),
-    (
-        "MERGE INTO s0 AS t USING c0 AS s ON t.id = s.id WHEN NOT MATCHED THEN INSERT VALUES (s.n)",
-        "another value of a distribution column",
-    ),
-    (
-        "MERGE INTO s0 AS t USING c0 AS s ON t.id = s.id WHEN MATCHED THEN UPDATE SET id = 1",
-        "assigns",
-    ),
-    (
-        "MERGE INTO s0 AS t USING generate_series(1, 9) AS i ON t.id = i WHEN MATCHED THEN UPDATE SET v = random()",
-        "result may differ",
-    ),
 ];
 
 /// As a role that policies apply to. `{t}` is the target, `{l}` a source with policies of
@@ -240,11 +222,6 @@ fn merge_means_the_same_as_on_a_plain_table() -> anyhow::Result<()> {
             );
         }
     }
-    for (sql, reason) in REFUSED {
-        let error = nodes[0].failure(sql)?;
-        let detail = error.detail().unwrap_or_default();
-        ensure!(error.code().code() == "0A000" && detail.contains(reason), "{sql}: {error:?}");
-    }
     // Triggers fire once for a row, where it is, and a partition that moves is followed.
     nodes[1].run(
         "SET shardman.broadcast_ddl = on;
@@ -340,30 +317,12 @@ fn a_policy_is_not_checked_before_a_sub_select_has_assigned_its_column() -> anyh
          CREATE POLICY low ON t USING (level < 10)",
     )?;
     let merge = "MERGE INTO t USING (SELECT 1 AS id) s ON t.id = s.id AND t.id = 1 WHEN MATCHED THEN UPDATE SET";
-    // Node 2 has the row, so PostgreSQL runs the statement there.
-    for (node, code) in [(1, "0A000"), (2, "42501")] {
+    for node in 1..=2 {
         let session = cluster.session(node)?;
         let error = session.failure(&format!("{merge} (level, a) = (SELECT t.level + 100, 5)"))?;
-        assert_eq!(error.code().code(), code, "{error:?}");
+        assert_eq!(error.code().code(), "42501", "{error:?}");
         session.run(&format!("{merge} level = level + 1, (b, a) = (SELECT t.b + 2, t.a + 1)"))?;
     }
     assert_eq!(cluster.session(1)?.value("SELECT t::text FROM t")?, "(1,3,2,4)");
     Ok(())
-}
-
-#[test]
-fn no_row_is_moved_past_a_transition_table() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    let session = cluster.session(1)?;
-    session.run(
-        "CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 2);
-         CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
-         CREATE TRIGGER seen AFTER UPDATE ON t REFERENCING NEW TABLE AS n EXECUTE FUNCTION nothing()",
-    )?;
-    let (here, there) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?);
-    session.run(&format!("INSERT INTO t VALUES ({here})"))?;
-    let merge = format!(
-        "MERGE INTO t USING (SELECT) AS s ON id = {here} WHEN MATCHED THEN UPDATE SET id = {there}"
-    );
-    are_unsupported(&session, &[&merge])
 }

@@ -116,20 +116,17 @@ const STATEMENTS: &[(i64, &str)] = &[
     (18, "DELETE FROM w WHERE id = '[4,5)'"),
     (18, "DELETE FROM w WHERE id = '[5,6)'"),
     (18, "SELECT * FROM w"),
+    // Writes via the parent.
+    (17, "CREATE TABLE moved (id int PRIMARY KEY, v int) {}"),
+    (17, "INSERT INTO moved SELECT g, g FROM generate_series(1, 20) g"),
+    (17, "WITH m AS (MERGE INTO moved USING generate_series(5, 25) g ON v = g WHEN MATCHED THEN UPDATE SET id = -id
+          WHEN NOT MATCHED THEN INSERT VALUES (g) WHEN NOT MATCHED BY SOURCE THEN DELETE RETURNING merge_action(), *) TABLE m"),
+    (18, "UPDATE moved SET id = id + 100 RETURNING old.*, new.*"),
+    (17, "TABLE moved"),
 ];
 
 /// What is refused, with a part of the reason.
 const REFUSED: &[(i64, &str, &str)] = &[
-    (
-        17,
-        "WITH m AS (MERGE INTO t USING c ON t.id = c.id WHEN MATCHED THEN DELETE RETURNING t.id) SELECT * FROM m",
-        "it stands in WITH",
-    ),
-    (
-        17,
-        "MERGE INTO t USING c ON t.id = 5 WHEN NOT MATCHED BY SOURCE THEN DELETE",
-        "does not equate a distribution column",
-    ),
     (
         18,
         "INSERT INTO t SELECT g, 0 FROM generate_series(1, 99) g ON CONFLICT (id) DO UPDATE SET v = 0 RETURNING old.v",

@@ -42,13 +42,13 @@ fn an_update_that_has_waited_is_checked_with_its_generated_columns() -> anyhow::
 }
 
 #[test]
-fn a_row_that_moves_to_this_node_is_checked_after_its_insert_trigger() -> anyhow::Result<()> {
+fn a_row_that_moves_to_this_node_is_checked_after_its_trigger() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (session, _) = with_policy(&cluster, "USING (true) WITH CHECK (twice <= 100)")?;
     session.run(
         "CREATE FUNCTION add() RETURNS trigger LANGUAGE plpgsql
              AS 'BEGIN NEW.v := NEW.v + 40; RETURN CASE WHEN NEW.v > 0 THEN NEW END; END';
-         CREATE TRIGGER add BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION add()",
+         CREATE TRIGGER add BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION add()",
     )?;
     let here = key_on_node(&cluster, "t", 1)?;
     let update = |v| format!("UPDATE t SET id = {here}, v = {v} RETURNING v");

@@ -731,3 +731,18 @@ fn detached_ranges_are_dropped_with_their_table_only_by_cascade() -> anyhow::Res
     assert_eq!(cluster.session(2)?.integer(left)?, 0);
     Ok(())
 }
+
+#[test]
+fn no_range_is_due_twice_when_the_clocks_go_back() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE m (k int, at timestamp) WITH (distributed_by = 'k', num_parts = 1, partition_by = 'at',
+             partition_bounds = $${{'2099-10-25 00:00','2099-10-25 01:00'}}$$);
+         SELECT shardman.retention('m', '1 hour', 2); SET timezone = 'Europe/Berlin'",
+    )?;
+    let hours = "SELECT array_agg(extract(hour FROM partition_bound[1]::timestamp) ORDER BY snum)
+                 FROM shardman.subparts_due('m', '2099-10-25 00:00+00')";
+    assert_eq!(session.value(hours)?, "{1,2,3}");
+    Ok(())
+}

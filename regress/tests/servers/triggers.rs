@@ -509,6 +509,10 @@ fn triggers_before_merge_and_foreign_keys_change_rows_run_in_their_session() -> 
         "UPDATE land SET code = code + 10 WHERE code < 3",
         "DELETE FROM land WHERE code IN (3, 11)",
         "DELETE FROM land",
+        "DELETE FROM part",
+        fill,
+        // The client's node runs this one, and the actions that it causes.
+        &merge.replace("o.id = s.id", "o.id + 0 = s.id"),
     ] {
         let mut outcomes = Vec::new();
         for schema in ["spread", "plain"] {

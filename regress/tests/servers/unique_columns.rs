@@ -276,7 +276,7 @@ fn upserts_of_all_nodes_are_counted(cluster: &TestCluster) -> anyhow::Result<()>
             ),
             "0A000",
         ),
-        (format!("ALTER TABLE {ODD_TABLE} ALTER id TYPE bigint"), "42P16"),
+        (format!("ALTER TABLE {ODD_TABLE} ALTER id TYPE numeric"), "0A000"),
     ] {
         assert_eq!(session.failure(&statement)?.code().code(), code, "{statement}");
     }
@@ -784,5 +784,32 @@ fn the_triggers_of_a_key_cannot_be_replaced() -> anyhow::Result<()> {
     let replace =
         format!("CREATE OR REPLACE TRIGGER {name} AFTER TRUNCATE ON t EXECUTE FUNCTION idle()");
     assert_eq!(session.failure(&replace)?.code().code(), "2BP01");
+    Ok(())
+}
+
+#[test]
+fn a_schema_is_dropped_with_the_collation_of_a_unique_column() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "SET shardman.broadcast_ddl = on; CREATE SCHEMA own; CREATE COLLATION own.bytes FROM \"C\";
+         CREATE TABLE own.t (id int, mail text COLLATE own.bytes UNIQUE) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    cluster.session(2)?.run("DROP SCHEMA own CASCADE")?;
+    assert_eq!(cluster.superuser(1)?.integer("SELECT count(*) FROM shardman.sharded_table")?, 0);
+    Ok(())
+}
+
+#[test]
+fn an_upsert_does_not_wait_for_values_that_it_has_freed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, login int UNIQUE) WITH (distributed_by = 'id', num_parts = 2);
+         INSERT INTO t SELECT i, i FROM generate_series(1, 20) AS i; SET statement_timeout = '60s'",
+    )?;
+    // A wait for each of the 20 values would last five seconds.
+    session.run("INSERT INTO t SELECT 100 + i, i / 2 FROM generate_series(2, 41) AS i ON CONFLICT (login) DO UPDATE SET login = -t.login")?;
+    assert_eq!(session.value("SELECT (count(*), sum(login)) FROM t")?, "(40,0)");
+    assert_eq!(session.integer("SELECT id FROM t WHERE login = 1")?, 103);
     Ok(())
 }

@@ -22,7 +22,7 @@ use pg::{Report, functions, length_checks, nodes, syscache};
 use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use super::node_dependence;
+use super::{node_dependence, qualified_columns};
 use crate::catalog::check_printable;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::used_objects::add_used;
@@ -219,7 +219,7 @@ unsafe fn analyse_default(column: *mut ColumnDef) -> Option<*mut Node> {
 /// The expression that converts a column to its new type, as `ATPrepAlterColumnType()` builds it.
 ///
 /// SAFETY: `command` is a valid ALTER COLUMN TYPE about `rel`; `query` is its text, or null.
-unsafe fn analyse_using(
+pub(super) unsafe fn analyse_using(
     rel: Oid,
     command: *mut AlterTableCmd,
     query: *const std::ffi::c_char,
@@ -367,7 +367,10 @@ fn does_not_fit() -> Report {
 /// `statement` is a valid AlterTableStmt.
 pub unsafe fn needs_rewrite(statement: *mut AlterTableStmt, computed: &[ComputedValue]) -> bool {
     // SAFETY: `statement` is a valid AlterTableStmt.
-    !computed.is_empty() || unsafe { !with_using(statement).is_empty() }
+    !computed.is_empty()
+        || unsafe {
+            !with_using(statement).is_empty() || !qualified_columns::find(statement).is_empty()
+        }
 }
 
 /// SAFETY: `statement` is a valid AlterTableStmt.
@@ -440,6 +443,7 @@ pub unsafe fn substitute_values(
         }
         (*statement).cmds = list_of(commands);
         analyse_once(statement);
+        qualified_columns::unqualify(statement);
     }
     Ok(())
 }

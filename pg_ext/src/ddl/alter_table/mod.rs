@@ -2,7 +2,9 @@
 
 pub mod add_serial;
 pub mod computed_values;
+pub mod key_type;
 mod node_dependence;
+mod qualified_columns;
 pub mod storage;
 
 use cluster::ddl::ForeignLeaves;

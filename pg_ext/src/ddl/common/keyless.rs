@@ -2,8 +2,9 @@
 //!
 //! PostgreSQL wants the columns of the partition key in every unique key, since it checks each partition by itself, and
 //! keeps these columns as they are. But `tables::unique` enforces other keys, and with one partition there is nothing
-//! to keep apart: there any column can change or go, too. So the parent has no partition key while such a statement
-//! runs, and gets one back in the same transaction: the same columns, or another if they are gone.
+//! to keep apart: there any column can change or go, too. Elsewhere a column may get a type with the same hash. So the
+//! parent has no partition key while such a statement runs, and gets one back in the same transaction: the same columns,
+//! or another if they are gone.
 
 use std::cell::Cell;
 
@@ -58,23 +59,23 @@ pub struct Keyless {
     parent: pg_sys::Oid,
     key: Vec<i16>,
     /// Whether the key's columns may be changed or dropped meanwhile.
-    is_whole: bool,
+    may_change: bool,
 }
 
 impl Keyless {
-    fn begin(parent: pg_sys::Oid) -> Result<Self, Report> {
-        let is_whole = can_change_key(parent)?;
-        let lock = if is_whole { pg_sys::AccessExclusiveLock } else { pg_sys::ShareLock };
+    fn begin(parent: pg_sys::Oid, changes_type: bool) -> Result<Self, Report> {
+        let may_change = changes_type || can_change_key(parent)?;
+        let lock = if may_change { pg_sys::AccessExclusiveLock } else { pg_sys::ShareLock };
         locks::lock_relation(parent, lock);
         let key = key_of(parent)?;
-        if is_whole { write_key(parent, &[]) } else { write_width(parent, 0) }?;
-        Ok(Keyless { parent, key, is_whole })
+        if may_change { write_key(parent, &[]) } else { write_width(parent, 0) }?;
+        Ok(Keyless { parent, key, may_change })
     }
 
     /// Gives the parent a partition key again.
     pub fn back(&self) -> Result<(), Report> {
         transaction::next_command();
-        if !self.is_whole {
+        if !self.may_change {
             return write_width(self.parent, self.key.len() as i16);
         }
         let columns = possible_keys(self.parent)?;
@@ -237,17 +238,17 @@ pub unsafe fn around_restored(
 ) -> Result<Step, Report> {
     // SAFETY: `pstmt` holds the statement that is about to run.
     let parent = unsafe { parent_of_key((*pstmt).utilityStmt) }?;
-    keyless(parent, decide()?)
+    keyless(parent, false, decide()?)
 }
 
-fn keyless(parent: Option<pg_sys::Oid>, step: Step) -> Result<Step, Report> {
+fn keyless(parent: Option<pg_sys::Oid>, changes_type: bool, step: Step) -> Result<Step, Report> {
     let Some(parent) = parent else { return Ok(step) };
     let (statement, finish) = match step {
         Step::Pass => (std::ptr::null_mut(), None),
         Step::Run { statement, finish } => (statement, finish),
         other => return Ok(other),
     };
-    let parent = Keyless::begin(parent)?;
+    let parent = Keyless::begin(parent, changes_type)?;
     let finish =
         Some(Finish::around(finish, move |inner| parent.back().and_then(|()| inner.run())));
     Ok(Step::Run { statement, finish })
@@ -279,7 +280,32 @@ pub unsafe fn around(
         return Ok(step);
     }
     // SAFETY: `pstmt` holds the statement that is about to run.
-    keyless(unsafe { parent_of_key((*pstmt).utilityStmt) }?, step)
+    unsafe {
+        let statement = (*pstmt).utilityStmt;
+        let parent = parent_of_key(statement)?;
+        keyless(parent, parent.map_or(Ok(false), |it| changes_key_type(statement, it))?, step)
+    }
+}
+
+/// Whether a statement gives a column of the table's partition key a type.
+///
+/// SAFETY: a valid utility statement about `parent`.
+#[allow(unsafe_code)]
+unsafe fn changes_key_type(
+    statement: *mut pg_sys::Node,
+    parent: pg_sys::Oid,
+) -> Result<bool, Report> {
+    let key = key_of(parent)?;
+    // SAFETY: the cast follows the tag, and ALTER COLUMN TYPE names a column.
+    Ok(unsafe {
+        (*statement).type_ == pg_sys::NodeTag::T_AlterTableStmt
+            && !key.contains(&0)
+            && cells::<pg_sys::AlterTableCmd>((*statement.cast::<pg_sys::AlterTableStmt>()).cmds)
+                .any(|it| {
+                    (*it).subtype == pg_sys::AlterTableType::AT_AlterColumnType
+                        && key.contains(&pg_sys::get_attnum(parent, (*it).name))
+                })
+    })
 }
 
 /// The table that a statement gives a key without its distribution columns, or the table with one partition of
@@ -310,7 +336,9 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                     Some(table) => is_whole(table)? || can_have_any_key(),
                     None => is_new() || is_restored(rel)?,
                 };
-                let names = cells::<pg_sys::IndexElem>((*index).indexParams);
+                // With another collation, a column does not count as that of the partition key.
+                let names = cells::<pg_sys::IndexElem>((*index).indexParams)
+                    .filter(|it| (**it).collation.is_null());
                 let names: Vec<_> = names.map(|column| text_of((*column).name)).collect();
                 Ok(if may && lacks_key(rel, names)? { Some(rel) } else { None })
             }
@@ -326,8 +354,7 @@ unsafe fn parent_of_key(statement: *mut pg_sys::Node) -> Result<Option<pg_sys::O
                 let Some(rel) = relation_of((*alter).relation) else { return Ok(None) };
                 let may = match registry()?.table_of(rel) {
                     Some(table) => {
-                        can_change_key(rel)?
-                            || can_have_any_key() && makes_other_keys(alter, table)?
+                        can_change_key(rel)? || can_have_any_key() && needs_no_key(alter, table)?
                     }
                     None => {
                         is_restored(rel)? || OwnWork::is_going_on() && adds_other_key(alter, rel)?
@@ -368,12 +395,12 @@ fn can_have_any_key() -> bool {
     OwnWork::is_going_on() || unique::can_enforce_new_keys()
 }
 
-/// Whether an ALTER TABLE builds unique indexes without the distribution columns, and does nothing that
-/// PostgreSQL needs the partition key to refuse.
+/// Whether an ALTER TABLE may build unique indexes without the distribution columns or change the type of one, and does
+/// nothing that PostgreSQL needs the partition key to refuse.
 ///
 /// SAFETY: a valid AlterTableStmt of the table.
 #[allow(unsafe_code)]
-unsafe fn makes_other_keys(
+unsafe fn needs_no_key(
     alter: *mut pg_sys::AlterTableStmt,
     table: &ShardedTable,
 ) -> Result<bool, Report> {
@@ -384,8 +411,11 @@ unsafe fn makes_other_keys(
         for command in cells::<pg_sys::AlterTableCmd>((*alter).cmds) {
             let is_placing = table.distribution_columns.contains(&text_of((*command).name));
             match (*command).subtype {
-                Alter::AT_DropColumn | Alter::AT_AlterColumnType if is_placing => return Ok(false),
-                Alter::AT_AlterColumnType => makes |= unique::has_keys(table.rel)?,
+                Alter::AT_DropColumn if is_placing => return Ok(false),
+                Alter::AT_AlterColumnType if is_placing && key_of(table.rel)?.contains(&0) => {
+                    return Ok(false);
+                }
+                Alter::AT_AlterColumnType => makes = true,
                 Alter::AT_AddConstraint => {
                     constraints.push((*command).def.cast::<pg_sys::Constraint>())
                 }

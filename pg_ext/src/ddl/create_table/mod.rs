@@ -32,7 +32,7 @@ use super::foreign_keys::{self, Taken};
 use super::replicated::create;
 use super::sequences::options::share_used_sequences;
 use super::{ranges, sequences};
-use crate::catalog::key_types::{check_key_collation, check_key_type};
+use crate::catalog::key_types::{check_key_collation, check_key_type, hashed_as};
 use crate::catalog::{next_table_id, read_definition, registry, relation, replica_levels};
 use crate::ddl::common::options::without_shardman_options;
 use crate::ddl::common::parse_tree::{NewRelation, strings_of};
@@ -295,15 +295,16 @@ impl Root {
         replicas::drop_unable_to_follow(self.group_id).map(drop)
     }
 
-    /// Colocated tables must hash alike, if there is a choice of partitions: the same types and
-    /// collations.
+    /// Colocated tables must hash alike, if there is a choice of partitions.
     fn check_key(&self, key: &[(pg_sys::Oid, pg_sys::Oid)]) -> Result<(), Report> {
         if self.placement.len() == 1 {
             return Ok(());
         }
         let own = self.columns.iter().map(|column| key_column(self.rel, column));
         let own = own.collect::<Result<Vec<_>, _>>()?;
-        if own == key {
+        let hashing =
+            |(kind, collation): &(pg_sys::Oid, pg_sys::Oid)| (hashed_as(*kind), *collation);
+        if own.iter().map(hashing).eq(key.iter().map(hashing)) {
             return Ok(());
         }
         Err(Report::new(

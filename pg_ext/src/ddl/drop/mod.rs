@@ -29,7 +29,7 @@ use crate::node::session_kind::is_node_session;
 use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
-use crate::tables::{replicated, row_log};
+use crate::tables::{replicated, row_log, unique};
 
 /// What a DROP is about to remove.
 pub struct DroppedObjects {
@@ -146,6 +146,8 @@ unsafe fn before_schemas(statement: &pg_sys::DropStmt) -> Result<Step, Report> {
         return Ok(Step::Pass);
     }
     lock_ddl()?;
+    // The tables of unique keys are in another schema, but may use a type or collation of these.
+    tables()?.concat().into_iter().try_for_each(unique::drop_keys)?;
     let tables = tables()?;
     let everywhere = names.iter().zip(&tables).filter(|(_, tables)| !tables.is_empty());
     let everywhere: Vec<_> = match settings::broadcast_ddl() {

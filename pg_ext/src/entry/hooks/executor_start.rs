@@ -7,14 +7,14 @@ use fdw::session;
 use pg::compat::raw;
 use pgrx::prelude::*;
 
-use super::{action_depth, guarded, leaving_delete, partition_check, sender_triggers};
+use super::{action_depth, check_plans, guarded, partition_check, row_requests, sender_triggers};
 use crate::node::serving;
 use crate::rpc::{effective_user, forwarded_time};
 use crate::schema_change;
 use crate::tables::replicated::{self, late_actions};
-use crate::tables::row_log;
 use crate::tables::triggers::postponed::{coordinator, participant};
 use crate::tables::triggers::row_moves;
+use crate::tables::{row_log, via_parent};
 use crate::txn::old_snapshots::{check_snapshot, may_be_old};
 use crate::txn::{advisory, in_doubt, snapshot, statement_snapshot};
 
@@ -45,6 +45,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         let is_run = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as c_int == 0;
         // Read before any wait, because the statement already has its snapshot.
         let was_serving = serving::serves_clients();
+        if is_run && let Some(query) = check_plans::query_of(statement) {
+            pg::callback(|| Ok(check_plans::compare(&*statement, query)?));
+        }
         let has_named_snapshot = statement_snapshot::concerns(statement);
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::before_checks(statement)?));
@@ -120,13 +123,17 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         sender_triggers::disable_triggers(statement);
         participant::fire_if_asked(statement);
-        leaving_delete::mark_as_moved(statement);
+        row_requests::follow_comments(statement);
         action_depth::run_within_trigger(statement);
         if row_moves::concerns(statement) {
             pg::callback(|| Ok(row_moves::watch(statement)?));
         }
-        if is_run && coordinator::concerns(statement) {
-            pg::callback(|| Ok(coordinator::begin(statement)?));
+        let is_via_parent = is_run && via_parent::concerns(statement);
+        if is_via_parent {
+            pg::callback(|| via_parent::begin(statement));
+        }
+        if is_run && coordinator::concerns(statement, is_via_parent) {
+            pg::callback(|| Ok(coordinator::begin(statement, is_via_parent)?));
         }
         if partition_check::concerns(statement) {
             pg::callback(|| Ok(partition_check::disable(statement)?));

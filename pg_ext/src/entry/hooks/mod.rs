@@ -11,13 +11,14 @@ mod action_depth;
 mod analyze;
 mod builtin_names;
 mod changed_names;
+mod check_plans;
 mod copy;
 mod ctid;
 mod exact_results;
 mod executor_finish;
 mod executor_start;
 mod explain;
-mod leaving_delete;
+mod fast_paths;
 mod merge;
 mod null_rows;
 mod object_access;
@@ -27,10 +28,13 @@ mod partial_state;
 mod partition_check;
 mod partitionwise;
 mod planner;
+mod row_requests;
+mod scrolling;
 mod sender_triggers;
 mod steady;
 pub mod trigger_calls;
 mod truncate;
+mod upper_paths;
 mod users_functions;
 mod utility;
 
@@ -46,6 +50,7 @@ pub fn install() {
     only::install();
     partitionwise::install();
     planner::install();
+    upper_paths::install();
     users_functions::install();
     utility::install();
 }

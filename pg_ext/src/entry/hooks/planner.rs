@@ -20,14 +20,17 @@ use pg::{Report, functions, plans};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{ctid, explain, guarded, merge, only, parallel, partial_state, partitionwise, steady};
+use super::{
+    check_plans, ctid, explain, fast_paths, guarded, merge, only, parallel, partial_state,
+    partitionwise, scrolling, steady,
+};
 use crate::catalog::{database, registry};
 use crate::node::session_kind::is_node_session;
 use crate::node::{identity, serving};
 use crate::rpc::effective_user;
 use crate::rpc::node_session::wait_in_recv;
 use crate::settings;
-use crate::tables::{replicated, sequence, unique};
+use crate::tables::{replicated, sequence, unique, via_parent};
 
 static mut PREVIOUS: pg_sys::planner_hook_type = None;
 
@@ -38,10 +41,8 @@ struct Planning {
     is_partitionwise: bool,
     /// The aggregates' states are wanted, not their results.
     returns_states: bool,
-    /// Whether the query is a MERGE into a sharded table.
-    merges: bool,
-    /// Why the router has declined the MERGE: a C string, or null.
-    reason: *const c_char,
+    /// Whether PostgreSQL may refuse a MERGE into a sharded table.
+    may_refuse_merge: bool,
     /// The plan, if it is complete: PostgreSQL's planner has nothing to do. Null otherwise.
     routed: *mut pg_sys::PlannedStmt,
     /// What is to be planned: the query, or one that has the nodes run parts of it.
@@ -75,6 +76,35 @@ unsafe extern "C-unwind" fn plan(
         if effective_user::is_to_be_resumed() {
             pg::callback(|| Ok(effective_user::resume()?));
         }
+        let (checks, may_scroll) =
+            (settings::check_plans(), scrolling::is_left_open(cursor_options));
+        let is_clients =
+            || Ok(database::in_cluster_database() && !is_node_session() && reads_sharded(query)?);
+        let is_ours = (checks || may_scroll) && pg::callback(is_clients);
+        let copy =
+            (is_ours && checks).then(|| pg::callback(|| Ok(check_plans::copy_to_check(query))));
+        let planned = choose_plan(query, query_string, cursor_options, parameters);
+        if let Some(copy) = copy.flatten() {
+            guarded(|| check_plans::attach(&mut *planned, copy));
+        }
+        if is_ours && may_scroll {
+            guarded(|| scrolling::keep_small_result(&mut *planned));
+        }
+        planned
+    }
+}
+
+/// A frame without destructors.
+///
+/// SAFETY: the arguments are those of the hook.
+unsafe fn choose_plan(
+    query: *mut pg_sys::Query,
+    query_string: *const c_char,
+    cursor_options: c_int,
+    parameters: pg_sys::ParamListInfo,
+) -> *mut pg_sys::PlannedStmt {
+    // SAFETY: the query belongs to the planner, and this frame has no destructors.
+    unsafe {
         let query = pg::callback(|| prepare(query, query_string));
         let planning = pg::callback(|| before(query, query_string, cursor_options, parameters));
         if !planning.routed.is_null() {
@@ -96,12 +126,12 @@ unsafe extern "C-unwind" fn plan(
         let row_locks = pg::callback(|| Ok(fdw::choose_row_locks(query, cursor_options)));
         let may_prune_wrongly = compat::RECHECK_BREAKS_PRUNING
             && pg::callback(|| Ok(database::in_cluster_database() && reads_sharded(query)?));
-        let mut context = merge::context(planning.reason);
-        if planning.merges {
+        let mut context = merge::context();
+        if planning.may_refuse_merge {
             pg_sys::error_context_stack = &raw mut context;
         }
         let planned = next(planning.query, query_string, cursor_options, planning.parameters);
-        if planning.merges {
+        if planning.may_refuse_merge {
             pg_sys::error_context_stack = context.previous;
         }
         fdw::restore_row_locks(row_locks);
@@ -179,8 +209,7 @@ unsafe fn before(
     let mut planning = Planning {
         is_partitionwise: false,
         returns_states: false,
-        merges: false,
-        reason: std::ptr::null(),
+        may_refuse_merge: false,
         routed: std::ptr::null_mut(),
         query,
         combines: false,
@@ -206,16 +235,22 @@ unsafe fn before(
             return Ok(planning);
         }
         replicated::record_planning(source.is_null() || source != pg_sys::debug_query_string);
-        planning.merges = merge::is_into_sharded(query)?;
+        let merges = merge::is_into_sharded(query)?;
+        let can_use_parent = || serving::all_have(LogVersion(3));
+        let needs_parent = via_parent::is_required(query, source)? && can_use_parent();
         let mut by_partition = std::ptr::null_mut();
-        if settings::enable_router() {
+        if needs_parent {
+            explain::record_not_routed(query, "it assigns to a distribution column");
+        } else if settings::enable_router() {
             let outer = unique::begin_planning(source);
-            let planned = router::plan(query, source, cursor_options, parameters)?;
+            let planned = fast_paths::attempt("router", || {
+                router::plan(query, source, cursor_options, parameters)
+            })?;
             unique::end_planning(outer);
-            match planned {
+            match planned.unwrap_or(Planned::NotOurs) {
                 Planned::Statement(routed) => {
                     // The source of a MERGE may be read from all partitions.
-                    ctid::check_comparisons(query, !planning.merges)?;
+                    ctid::check_comparisons(query, !merges)?;
                     wait_in_recv();
                     planning.routed = routed;
                     return Ok(planning);
@@ -223,10 +258,7 @@ unsafe fn before(
                 Planned::EachPartition(routed) => by_partition = routed,
                 Planned::Refused(refusal, is_point) => {
                     let reason = refusal.message;
-                    if planning.merges {
-                        planning.reason = PgMemoryContexts::CurrentMemoryContext.pstrdup(&reason);
-                    }
-                    if is_point {
+                    if merges || is_point {
                         explain::record_not_routed(query, &reason);
                     }
                     pgrx::debug1!("not routed: {reason}");
@@ -239,12 +271,15 @@ unsafe fn before(
             // Nodes of release 0.1.0 cannot run node statements.
             let can_be_sent =
                 settings::enable_node_statements() && serving::all_have(LogVersion(2));
-            if can_be_sent && (!planning.merges || !by_partition.is_null()) {
-                match node_statement::rewrite(query)? {
+            if can_be_sent && (!merges || !by_partition.is_null()) {
+                let rewritten =
+                    fast_paths::attempt("node_statement", || node_statement::rewrite(query))?;
+                match rewritten.unwrap_or(Rewritten::No(None)) {
                     Rewritten::Yes(rewritten) => {
                         planning.query = rewritten;
                         planning.combines = node_statement::has_states(rewritten);
                     }
+                    Rewritten::Write(_) if needs_parent => {}
                     Rewritten::Write(write) => {
                         planning.query = write.query;
                         let write = PgMemoryContexts::CurrentMemoryContext
@@ -267,10 +302,11 @@ unsafe fn before(
                 planning.routed = by_partition;
                 return Ok(planning);
             }
-            let reason = merge::reason_in_with(query)?;
-            if !reason.is_null() {
-                planning.merges = true;
-                planning.reason = reason;
+            if (merges || needs_parent) && planning.write.is_null() {
+                match can_use_parent() {
+                    true => via_parent::mark(planning.query)?,
+                    false => planning.may_refuse_merge = merges,
+                }
             }
             planning.is_partitionwise = true;
             partitionwise::switch_on();

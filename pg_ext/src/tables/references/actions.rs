@@ -1,7 +1,9 @@
 //! ON DELETE and ON UPDATE: ordinary statements about the referencing table, as its owner.
 
 use cluster::identifier::quote_identifier;
+use cluster::sharding::VIA_PARENT;
 use pg::Report;
+use pg::query::{Access, Query};
 use pg::relation::{owner_of, qualified_name};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
@@ -23,21 +25,47 @@ pub enum Event {
     Update,
 }
 
+impl Event {
+    /// What a foreign key does upon this event.
+    pub fn action_of(self, key: &ForeignKey) -> Action {
+        match self {
+            Event::Delete => key.on_delete,
+            Event::Update => key.on_update,
+        }
+    }
+}
+
+/// The kind of foreign key that acts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The action is a statement of its own, after the triggers of its cause.
+    BetweenNodes,
+    /// The action is part of a write via the parent, and its triggers fire with those of that write.
+    Colocated,
+}
+
 /// Runs the foreign key's action on the rows that reference the old keys.
 pub fn run(
     key: &ForeignKey,
+    scope: Scope,
     event: Event,
-    action: Action,
     changes: &[&(Values, Vec<Option<String>>)],
 ) -> Result<(), Report> {
     let rel = key.rel(End::Referencing);
-    let table = qualified_name(rel);
+    let (table, action) = (qualified_name(rel), event.action_of(key));
     let _acting = ActingAs::keeping_keys(owner_of(rel));
     let is_at_once = event == Event::Update && action == Action::Cascade;
     let batch_size = if is_at_once { changes.len().max(1) } else { KEYS_PER_STATEMENT };
     changes.chunks(batch_size).try_for_each(|changes| {
         let statement = statement(key, event, action, changes, &table);
-        Ok(reading_values(|| Spi::run(&statement))?)
+        reading_values(|| match scope {
+            Scope::BetweenNodes => Ok(Spi::run(&statement)?),
+            Scope::Colocated => Query::Uncached(&format!("{VIA_PARENT}{statement}")).run(
+                Access::Action,
+                &[],
+                |_| Ok(()),
+            ),
+        })
     })
 }
 

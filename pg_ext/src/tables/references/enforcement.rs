@@ -8,7 +8,7 @@ use std::rc::Rc;
 use pg::session::trigger_depth;
 use pg::{Report, transaction};
 
-use super::actions::{self, Event};
+use super::actions::{self, Event, Scope};
 use super::canonical::Canonical;
 use super::key::{Action, End, ForeignKey};
 use super::lookup::{Values, find_keys, find_referenced_keys, without_nulls};
@@ -95,14 +95,13 @@ fn act_on(
                 Change::Passed(values) => passed.push(values),
             }
         }
-        for (event, action, changes) in
-            [(Event::Delete, key.on_delete, gone), (Event::Update, key.on_update, became)]
-        {
+        for (event, changes) in [(Event::Delete, gone), (Event::Update, became)] {
+            let action = event.action_of(&key);
             if changes.is_empty() {
                 continue;
             }
             if action.changes_rows() {
-                act(&key, event, action, changes)?;
+                act(&key, Scope::BetweenNodes, event, changes)?;
             } else {
                 let old = changes.into_iter().map(|(old, _)| old).collect();
                 checked.push(((key.clone(), old), action == Action::Restrict));
@@ -155,12 +154,14 @@ fn check_gone(key: &ForeignKey, values: &[Values], is_restricted: bool) -> Resul
     }
 }
 
-fn act(
+/// Runs a key's action for the old and new values of referenced rows.
+pub fn act(
     key: &Rc<ForeignKey>,
+    scope: Scope,
     event: Event,
-    action: Action,
     changes: Vec<(Values, Vec<Option<String>>)>,
 ) -> Result<(), Report> {
+    let action = event.action_of(key);
     let old: Vec<&Values> = changes.iter().map(|(old, _)| old).collect();
     // Waits for transactions that have referenced them and are not committed everywhere.
     let referenced = find_keys(key, End::Referencing, End::Referenced, &old)?;
@@ -175,7 +176,9 @@ fn act(
         return Err(referenced_before_action(key));
     }
     let old: Vec<&Values> = concerned.iter().map(|(old, _)| old).collect();
-    if let Some(other) = cascade_onto(key, event, &changes, &old)? {
+    if scope == Scope::BetweenNodes
+        && let Some(other) = cascade_onto(key, event, &changes, &old)?
+    {
         return Err(reused_under_two_keys(key, other));
     }
     let is_fixed = transaction::isolation() >= pgrx::pg_sys::XACT_REPEATABLE_READ;
@@ -184,7 +187,7 @@ fn act(
         let taken = find_keys(key, End::Referenced, End::Referenced, &old)?;
         actions::check_visible(key, &pick(&old, &taken))?;
     }
-    actions::run(key, event, action, &concerned)?;
+    actions::run(key, scope, event, &concerned)?;
     if is_fixed || action == Action::SetDefault {
         let left = find_keys(key, End::Referencing, End::Referenced, &old)?;
         let left = pick(&old, &left);

@@ -25,11 +25,11 @@ pub struct Histories {
 }
 
 impl Histories {
-    /// Records that a row of the partition has given up the key `old`.
-    pub fn record(&mut self, partition: Oid, old: Values, outcome: Outcome) {
-        let known = self.row_by_key.remove(&(partition, old.clone()));
+    /// Records that a row of the partition `from` has given up the key `old`, and is now in `to`.
+    pub fn record(&mut self, [from, to]: [Oid; 2], old: Values, outcome: Outcome) {
+        let known = self.row_by_key.remove(&(from, old.clone()));
         if let Some(new) = outcome.as_deref().and_then(without_nulls) {
-            self.row_by_key.insert((partition, new), known.unwrap_or(self.rows.len()));
+            self.row_by_key.insert((to, new), known.unwrap_or(self.rows.len()));
         }
         match known {
             Some(at) => {

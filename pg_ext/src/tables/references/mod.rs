@@ -8,10 +8,14 @@
 //!
 //! What is asked is never which row was changed, but whether there are rows now that have a key, and rows
 //! that reference it. So it does not matter what else has become of a row meanwhile.
+//!
+//! For a write via the parent, the same actions serve `colocated` keys, in place of PostgreSQL's `built_in` ones.
 
 mod actions;
+pub mod built_in;
 mod cache;
 mod canonical;
+mod colocated;
 mod create;
 mod enforcement;
 mod histories;
@@ -27,10 +31,14 @@ mod violation;
 
 use crate::txn::statement_snapshot;
 
+pub use colocated::ColocatedActions;
 pub use create::{create_triggers, has_cross_node_key, update_all_triggers, update_triggers};
 pub use enforcement::{enforce_pending, is_acting};
 pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
-pub use scope::{key_against_moves, key_with_action_on, restore_triggers, stays_on_a_node};
+pub use scope::{
+    has_deferrable_index, has_keys_on_nodes, key_against_moves, key_with_action_on,
+    restore_triggers, stays_on_a_node,
+};
 pub use trigger::record_move;
 pub use validation::check_new;
 pub use violation::add_violation_fields;

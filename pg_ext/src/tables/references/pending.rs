@@ -49,7 +49,7 @@ pub struct Batch {
     /// The distinct changes, each with its position in the order of all changes.
     changes: HashMap<Change, usize>,
     /// Under ON UPDATE CASCADE the changes of referenced rows are here instead, with their places and partitions.
-    cascading: Vec<(usize, pg_sys::Oid, Values, Outcome)>,
+    cascading: Vec<(usize, [pg_sys::Oid; 2], Values, Outcome)>,
     /// The old keys among them whose referencing rows an action is going to change.
     acted_on: HashSet<Canonical>,
     /// The new keys that a cascade is going to give to referencing rows.
@@ -68,8 +68,8 @@ impl Batch {
         changes.sort_by_key(|(_, place)| *place);
         self.cascading.sort_by_key(|(place, ..)| *place);
         let mut histories = Histories::default();
-        for (_, partition, old, outcome) in self.cascading {
-            histories.record(partition, old, outcome);
+        for (_, partitions, old, outcome) in self.cascading {
+            histories.record(partitions, old, outcome);
         }
         let outcomes = histories.rows.into_iter();
         let cascading = outcomes.map(|(old, outcome)| Change::of_referenced(old, outcome));
@@ -136,10 +136,10 @@ pub fn record_referencing(key: &Rc<ForeignKey>, values: Values) -> bool {
     })
 }
 
-/// Records, in a trigger, that a row of a referenced partition has given up its key.
+/// Records, in a trigger, that a referenced row has given up its key. `partitions` are its old and its new one.
 pub fn record_referenced(
     key: &Rc<ForeignKey>,
-    partition: pg_sys::Oid,
+    partitions: [pg_sys::Oid; 2],
     old: Values,
     outcome: Outcome,
 ) {
@@ -153,7 +153,7 @@ pub fn record_referenced(
         batch.acted_on.extend(acted_on);
         batch.cascaded_to.extend(cascaded_to);
         if cascades {
-            batch.cascading.push((next_place(), partition, old, outcome));
+            batch.cascading.push((next_place(), partitions, old, outcome));
         } else {
             batch.add(Change::of_referenced(old, outcome));
         }

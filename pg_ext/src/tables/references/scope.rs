@@ -67,7 +67,25 @@ pub fn key_against_moves(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
     Ok(key_with_action_on(rel)?.or(restricting))
 }
 
-/// The name that a query about the foreign keys to a table returns, remembered until a table changes.
+/// Whether a table is at either end of a foreign key between sharded tables that PostgreSQL enforces on each node.
+pub fn has_keys_on_nodes(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let query = "SELECT k.conname FROM pg_catalog.pg_constraint AS k
+              JOIN pg_catalog.pg_partitioned_table AS p ON p.partrelid OPERATOR(pg_catalog.=) k.confrelid
+         WHERE $1 OPERATOR(pg_catalog.=) ANY (ARRAY[k.conrelid, k.confrelid])
+           AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid)
+         LIMIT 1";
+    Ok(first_key(rel, query)?.is_some())
+}
+
+/// Whether a table has a deferrable primary key, unique key or exclusion constraint.
+pub fn has_deferrable_index(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let query = "SELECT conname FROM pg_catalog.pg_constraint
+         WHERE conrelid OPERATOR(pg_catalog.=) $1 AND condeferrable AND contype OPERATOR(pg_catalog.=) ANY ('{p,u,x}')
+         LIMIT 1";
+    Ok(first_key(rel, query)?.is_some())
+}
+
+/// The name that a query about the constraints of a table returns, remembered until a table changes.
 fn first_key(rel: pg_sys::Oid, query: &'static str) -> Result<Option<String>, Report> {
     type Names = Cache<(pg_sys::Oid, &'static str), Option<String>>;
     thread_local! {

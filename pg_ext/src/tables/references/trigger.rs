@@ -66,7 +66,11 @@ unsafe fn record_change(call: pg_sys::FunctionCallInfo, end: End) -> Result<(), 
                 }
                 match after.or_else(|| moved::take(key.constraint, &before)) {
                     Some(new) if new == before => record_kept(&key, old),
-                    after => record_referenced(&key, (*data.tg_trigtuple).t_tableOid, old, after),
+                    after => {
+                        let from = (*data.tg_trigtuple).t_tableOid;
+                        let to = data.tg_newtuple.as_ref().map_or(from, |new| new.t_tableOid);
+                        record_referenced(&key, [from, to], old, after)
+                    }
                 }
                 Ok(())
             }
@@ -83,9 +87,7 @@ pub unsafe fn record_move(
     partition: &pg_sys::ResultRelInfo,
     new: *mut pg_sys::TupleTableSlot,
 ) -> Result<(), Report> {
-    // SAFETY: only this process's main thread writes the setting.
-    if unsafe { pg_sys::SessionReplicationRole } as u32 == pg_sys::SESSION_REPLICATION_ROLE_REPLICA
-    {
+    if !are_keys_enforced() {
         return Ok(());
     }
     let old = partition.ri_oldTupleSlot;
@@ -98,10 +100,8 @@ pub unsafe fn record_move(
     for (constraint, is_between_nodes) in moved::restricting_keys(table)?.iter().copied() {
         let key = key_of(constraint)?;
         // SAFETY: both slots are filled with rows of the open partition.
-        let [old, new] = [old, new].map(|slot| unsafe {
-            let row = pg_sys::ExecFetchSlotHeapTuple(slot, false, std::ptr::null_mut());
-            row_of(&key, End::Referenced, partition.ri_RelationDesc, row)
-        });
+        let [old, new] = [old, new]
+            .map(|slot| unsafe { key_in(&key, End::Referenced, partition.ri_RelationDesc, slot) });
         if is_between_nodes {
             moved::record(constraint, old, new);
         } else if key.on_delete != Action::Restrict
@@ -112,6 +112,28 @@ pub unsafe fn record_move(
         }
     }
     Ok(())
+}
+
+/// Whether the triggers of foreign keys fire under the session's `session_replication_role`.
+pub fn are_keys_enforced() -> bool {
+    // SAFETY: only this process's main thread writes the setting.
+    unsafe { pg_sys::SessionReplicationRole as u32 != pg_sys::SESSION_REPLICATION_ROLE_REPLICA }
+}
+
+/// The key's columns of the row in a slot, as text that means the same on every node.
+///
+/// # Safety
+/// `slot` holds a row of the open `table`.
+pub unsafe fn key_in(
+    key: &ForeignKey,
+    end: End,
+    table: pg_sys::Relation,
+    slot: *mut pg_sys::TupleTableSlot,
+) -> Vec<Option<String>> {
+    // SAFETY: the tuple is the slot's row or a copy of it.
+    unsafe {
+        row_of(key, end, table, pg_sys::ExecFetchSlotHeapTuple(slot, false, std::ptr::null_mut()))
+    }
 }
 
 fn record_reference(key: &Rc<ForeignKey>, row: Vec<Option<String>>) -> Result<(), Report> {

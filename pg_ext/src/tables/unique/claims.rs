@@ -1,7 +1,7 @@
 //! Entries that ON CONFLICT has written ahead of their rows.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use pg::transaction;
@@ -17,6 +17,8 @@ struct Claims {
     made_in: SubTransactionId,
     /// The claimed entries, by the key's index.
     entries: HashMap<(Oid, Entry), Rc<Key>>,
+    /// The entries whose rows the statement has locked for DO UPDATE.
+    locked: HashSet<(Oid, Entry)>,
     /// Entries that subtransactions within the statement have taken, in that order. A rollback returns them.
     taken: Vec<(SubTransactionId, Rc<Key>, Entry)>,
 }
@@ -31,7 +33,13 @@ pub fn begin(statement: MemoryContext) {
     let made_in = transaction::subtransaction_id();
     CLAIMS.with_borrow_mut(|all| {
         if all.last().is_none_or(|it| it.statement != statement) {
-            all.push(Claims { statement, made_in, entries: HashMap::new(), taken: Vec::new() });
+            all.push(Claims {
+                statement,
+                made_in,
+                entries: HashMap::new(),
+                locked: HashSet::new(),
+                taken: Vec::new(),
+            });
         }
     });
 }
@@ -44,6 +52,16 @@ pub fn is_arbitrating() -> bool {
 /// Records that the innermost statement has claimed an entry.
 pub fn record(key: &Rc<Key>, entry: Entry) {
     CLAIMS.with_borrow_mut(|all| all.last_mut()?.entries.insert((key.index, entry), key.clone()));
+}
+
+/// Records that the innermost statement has locked the row of an entry.
+pub fn record_locked(key: &Key, entry: Entry) {
+    CLAIMS.with_borrow_mut(|all| all.last_mut().map(|it| it.locked.insert((key.index, entry))));
+}
+
+/// Whether the innermost statement has locked the row of an entry, which then no other transaction can have changed.
+pub fn has_locked(key: &Key, entry: Entry) -> bool {
+    CLAIMS.with_borrow(|all| all.last().is_some_and(|it| it.locked.contains(&(key.index, entry))))
 }
 
 /// Whether any entry is claimed.

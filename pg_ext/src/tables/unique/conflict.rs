@@ -116,14 +116,21 @@ fn claim(key: &Rc<Key>, entry: &Entry, action: Action) -> Result<Option<Entry>, 
                 }
             };
             if is_settled {
+                if updates {
+                    claims::record_locked(key, rival.clone());
+                }
                 return Ok(Some(rival));
             }
             if claims::take(key, &rival) {
                 flush::run(key, Operation::Delete, &[&rival])?;
                 continue;
             }
+            // An earlier row of this statement has taken the value from that row, so its end writes the entry.
+            if claims::has_locked(key, rival) {
+                return Ok(None);
+            }
         }
-        // This statement itself may have taken the value from that row: then its end writes the entry.
+        // Another part of this statement may have done the same.
         if missed.get_or_insert_with(Instant::now).elapsed() > UNIQUE_CONFLICT_TIMEOUT {
             return Ok(None);
         }

@@ -349,6 +349,15 @@ pub fn tables_of_keys(rel: Oid) -> Result<Vec<Oid>, Report> {
     Ok(keys_of(rel)?.iter().map(|key| key.entries).collect())
 }
 
+/// Drops the triggers and tables of the keys of a table that is about to be dropped.
+pub fn drop_keys(rel: Oid) -> Result<(), Report> {
+    if has_keys(rel)? {
+        key_triggers(Some(rel))?.iter().try_for_each(KeyTrigger::remove)
+    } else {
+        Ok(())
+    }
+}
+
 /// Drops what is left of keys whose indexes or tables are gone.
 pub fn drop_orphans() -> Result<(), Report> {
     // DROP EXTENSION removes the schema.

@@ -29,7 +29,7 @@ pub use arbiters::arbitrate_inserts;
 pub use changes::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use claims::is_arbitrating;
 pub use create::{
-    computes_key_from, enforce_new_keys, has_keys, leave_out_triggers, rebuild,
+    computes_key_from, drop_keys, enforce_new_keys, has_keys, leave_out_triggers, rebuild,
     rebuild_after_truncate, tables_of_keys,
 };
 pub use flush::{

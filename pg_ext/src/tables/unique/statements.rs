@@ -3,7 +3,7 @@
 use pg::lists::{cells, list_of};
 use pg::relation::{check_owner, printed_name, relation_of, table_of_index};
 use pg::strings::text_of;
-use pg::{Report, session, transaction};
+use pg::{Report, session, syscache, transaction};
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
@@ -159,8 +159,16 @@ unsafe fn release_columns(
             .map(|command| pg_sys::get_attnum(rel, (*command).name))
             .collect()
     };
-    let (gone, others): (Vec<_>, _) =
-        kept.into_iter().partition(|it| changed.iter().any(|column| it.watched.contains(column)));
+    // Entries have the distribution columns, also if their trigger names no column.
+    let changes_placing = registry()?.table_of(rel).is_some_and(|table| {
+        table
+            .distribution_columns
+            .iter()
+            .any(|it| changed.contains(&syscache::column_number(rel, it)))
+    });
+    let (gone, others): (Vec<_>, _) = kept.into_iter().partition(|it| {
+        changes_placing || changed.iter().any(|column| it.watched.contains(column))
+    });
     for key_trigger in gone {
         check_owner(rel)?;
         key_trigger.remove()?;

@@ -76,7 +76,7 @@ CREATE TABLE no (id int) WITH (distributed_by = 'id', colocate_with = 'plain');
 \echo :SQLSTATE
 CREATE TABLE no (id int) WITH (distributed_by = 'id', colocate_with = 'root', num_parts = 5);
 \echo :SQLSTATE
-CREATE TABLE no (id bigint) WITH (distributed_by = 'id', colocate_with = 'root');
+CREATE TABLE no (id text) WITH (distributed_by = 'id', colocate_with = 'root');
 \echo :SQLSTATE
 CREATE TABLE no (a int, b int) WITH (distributed_by = 'a, b', colocate_with = 'root');
 \echo :SQLSTATE

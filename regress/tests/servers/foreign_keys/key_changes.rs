@@ -22,7 +22,7 @@ fn sessions(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
 }
 
 #[test]
-fn no_form_of_update_moves_a_row_that_an_action_would_take_for_deleted() -> anyhow::Result<()> {
+fn no_action_takes_a_row_that_moves_for_deleted() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let nodes = sessions(&cluster)?;
     administer(
@@ -35,6 +35,8 @@ fn no_form_of_update_moves_a_row_that_an_action_would_take_for_deleted() -> anyh
                'BEGIN NEW.org := coalesce(NEW.next_org, NEW.org); RETURN NEW; END';
            CREATE FUNCTION look_up() RETURNS trigger LANGUAGE plpgsql AS
                'BEGIN NEW.org := (SELECT max(id) FROM org); RETURN NEW; END';
+           CREATE FUNCTION unseen() RETURNS trigger LANGUAGE plpgsql AS
+               'DECLARE n ALIAS FOR NEW; BEGIN n.org := n.next_org; RETURN NEW; END';
            RESET shardman.broadcast_ddl"#,
     )?;
     nodes.iter().try_for_each(|node| node.run(r#"SET ROLE "Ünal""#))?;
@@ -76,15 +78,21 @@ fn no_form_of_update_moves_a_row_that_an_action_would_take_for_deleted() -> anyh
                  WITH (distributed_by = 'org', {options});
              INSERT INTO task SELECT i, i FROM generate_series(1, 12) AS i"
         ))?;
-        moves.iter().try_for_each(|statement| is_refused(&nodes, statement, "its_project"))?;
+        for (statement, node) in moves.iter().zip(nodes.iter().cycle()) {
+            node.run(&format!("BEGIN; {statement}"))?;
+            assert_eq!(node.integer("SELECT count(project) FROM task")?, 12, "{statement}");
+            node.run("ROLLBACK")?;
+        }
+        let unseen = format!(r#"{}; UPDATE "Projekt ä" SET next_org = 100"#, trigger("unseen"));
+        is_refused(&nodes, &unseen, "its_project")?;
         // An assignment that moves no row is harmless.
         nodes[1].run(r#"UPDATE "Projekt ä" SET org = id"#)?;
         assert_eq!(nodes[0].integer("SELECT count(project) FROM task")?, 12);
         nodes[0].run("DROP TABLE task")?;
     }
 
-    // Without a foreign key, only a trigger that runs on the row's node cannot move it.
-    nodes[0].run(&trigger("hand_over"))?;
+    // Without a foreign key, only a trigger whose text hides the assignment cannot move it.
+    nodes[0].run(&trigger("unseen"))?;
     for condition in ["true", "org = i"] {
         let statement = format!(
             r#"DO 'BEGIN FOR i IN 1..12 LOOP UPDATE "Projekt ä" SET next_org = 100 WHERE {condition}; END LOOP; END'"#

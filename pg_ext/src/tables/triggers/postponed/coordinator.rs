@@ -1,16 +1,14 @@
-//! Which statements have other nodes postpone the triggers of foreign keys, and their end.
+//! Which statements have other nodes postpone the triggers of constraints, and their end.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ptr::null_mut;
 
 use cluster::NodeId;
 use cluster::metadata::LogVersion;
 use fdw::session::Everywhere;
-use pg::Report;
 use pg::lists::cells;
-use pgrx::PgMemoryContexts;
-use pgrx::pg_sys::{self, CommandId, PlanState, QueryDesc, ResultRelInfo};
+use pg::{Report, executor};
+use pgrx::pg_sys::{self, CommandId, QueryDesc, ResultRelInfo};
 
 use super::FIRE;
 use crate::catalog::database;
@@ -23,35 +21,39 @@ thread_local! {
     static RUNNING: RefCell<BTreeMap<CommandId, BTreeSet<NodeId>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Stands last among the writing WITH queries that the executor runs to their end before it fires AFTER triggers.
-#[repr(C)]
-struct LastPart {
-    /// The node comes first, so that a pointer to it is one to the whole.
-    node: PlanState,
-    number: CommandId,
-}
+/// The number of a running statement. Those of its actions are greater.
+struct Postponing(CommandId);
 
-impl Drop for LastPart {
+impl Drop for Postponing {
     fn drop(&mut self) {
         // The thread's variables are gone if the process is exiting, and then nothing is left to forget.
-        RUNNING.try_with(|running| running.borrow_mut().remove(&self.number)).ok();
+        RUNNING.try_with(|running| running.borrow_mut().split_off(&self.0)).ok();
     }
 }
 
-/// The tables whose rows on other nodes a statement may update or delete before its last request.
+/// The tables whose rows on other nodes a statement may change before its last request, each with whether other rows
+/// may have to follow before its foreign keys hold.
 ///
 /// SAFETY: `statement` has been started, and outlives the result.
 #[allow(unsafe_code)]
-unsafe fn changed_in_steps(statement: *mut QueryDesc) -> impl Iterator<Item = pg_sys::Oid> {
+unsafe fn changed_in_steps(
+    statement: *mut QueryDesc,
+    is_via_parent: bool,
+) -> impl Iterator<Item = (u32, bool)> {
     // SAFETY: the result relations of all parts of a started statement are open, and so are their roots.
     unsafe {
-        let has_parts = (*(*statement).plannedstmt).hasModifyingCTE;
+        let has_parts = is_via_parent || (*(*statement).plannedstmt).hasModifyingCTE;
+        let is_meant = move |info: &&ResultRelInfo| match has_parts {
+            true => {
+                (*(*info.ri_RelationDesc).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
+            }
+            false => !info.ri_FdwRoutine.is_null() && !info.ri_usesFdwDirectModify,
+        };
         cells::<ResultRelInfo>((*(*statement).estate).es_opened_result_relations)
-            .map(|leaf| &*leaf)
-            .filter(move |leaf| {
-                !leaf.ri_FdwRoutine.is_null() && (has_parts || !leaf.ri_usesFdwDirectModify)
-            })
-            .filter_map(|leaf| Some((*leaf.ri_RootResultRelInfo.as_ref()?.ri_RelationDesc).rd_id))
+            .map(|info| &*info)
+            .filter(is_meant)
+            .map(|info| info.ri_RootResultRelInfo.as_ref().unwrap_or(info))
+            .map(move |root| ((*root.ri_RelationDesc).rd_id.to_u32(), has_parts))
     }
 }
 
@@ -60,36 +62,35 @@ unsafe fn changed_in_steps(statement: *mut QueryDesc) -> impl Iterator<Item = pg
 /// # Safety
 /// `statement` has been started.
 #[allow(unsafe_code)]
-pub unsafe fn concerns(statement: *mut QueryDesc) -> bool {
+pub unsafe fn concerns(statement: *mut QueryDesc, is_via_parent: bool) -> bool {
     // SAFETY: the iterator ends here.
-    unsafe { changed_in_steps(statement) }.next().is_some()
+    unsafe { changed_in_steps(statement, is_via_parent) }.next().is_some()
 }
 
-/// Has the triggers postponed if a foreign key with an action references one of the statement's tables.
+/// Has the triggers postponed if a constraint of one of the statement's tables needs that.
 ///
 /// # Safety
 /// `statement` has been started, and has not run yet.
 #[allow(unsafe_code)]
-pub unsafe fn begin(statement: *mut QueryDesc) -> Result<(), Report> {
+pub unsafe fn begin(statement: *mut QueryDesc, is_via_parent: bool) -> Result<(), Report> {
     // Nodes of earlier releases refuse the setting.
     if !database::in_cluster_database() || !serving::all_have(LogVersion(3)) {
         return Ok(());
     }
-    // SAFETY: the part lives in the statement's memory, and the executor does nothing with it but call its function.
+    // SAFETY: a started statement has its executor's state and its snapshot.
     unsafe {
-        for table in BTreeSet::from_iter(changed_in_steps(statement).map(pg_sys::Oid::to_u32)) {
-            if references::key_with_action_on(table.into())?.is_none() {
-                continue;
+        for (table, has_parts) in BTreeSet::from_iter(changed_in_steps(statement, is_via_parent)) {
+            if references::key_with_action_on(table.into())?.is_some()
+                || references::has_deferrable_index(table.into())?
+                || has_parts && references::has_keys_on_nodes(table.into())?
+            {
+                let (estate, number) = ((*statement).estate, (*(*statement).snapshot).curcid);
+                if !(is_via_parent && executor::leaves_triggers_to_caller(estate)) {
+                    executor::run_before_triggers(estate, Postponing(number), end);
+                }
+                RUNNING.with_borrow_mut(|running| running.insert(number, BTreeSet::new()));
+                break;
             }
-            let (state, number) = ((*statement).estate, (*(*statement).snapshot).curcid);
-            let node = PlanState { state, ExecProcNode: Some(end), ..Default::default() };
-            PgMemoryContexts::For((*state).es_query_cxt).switch_to(|home| {
-                let part = home.leak_and_drop_on_delete(LastPart { node, number });
-                (*state).es_auxmodifytables =
-                    pg_sys::lappend((*state).es_auxmodifytables, part.cast());
-            });
-            RUNNING.with_borrow_mut(|running| running.insert(number, BTreeSet::new()));
-            break;
         }
     }
     Ok(())
@@ -111,16 +112,17 @@ pub fn number_for(node: NodeId) -> Option<CommandId> {
 
 /// Has the nodes fire the triggers, and processes the rows that their actions report. A frame without destructors.
 #[allow(unsafe_code)]
-unsafe extern "C-unwind" fn end(node: *mut PlanState) -> *mut pg_sys::TupleTableSlot {
-    // SAFETY: only `begin` makes nodes with this function, and their statement is still running.
+unsafe fn end(statement: &Postponing, estate: *mut pg_sys::EState) {
+    // SAFETY: the statement is still running.
     unsafe {
-        let number = (*node.cast::<LastPart>()).number;
         pg::callback(|| {
-            let nodes = RUNNING.with_borrow_mut(|running| running.remove(&number));
-            let nodes = Vec::from_iter(nodes.into_iter().flatten());
-            Everywhere::open(&nodes)?.send(&format!("{FIRE}{number}"))?.collect()
+            let postponed = RUNNING.with_borrow_mut(|running| running.split_off(&statement.0));
+            postponed.into_iter().try_for_each(|(number, nodes)| {
+                Everywhere::open(&Vec::from_iter(nodes))?
+                    .send(&format!("{FIRE}{number}"))?
+                    .collect()
+            })
         });
-        fdw::process_reports((*node).state);
+        fdw::process_reports(estate);
     }
-    null_mut()
 }

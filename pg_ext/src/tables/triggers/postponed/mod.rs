@@ -1,9 +1,9 @@
-//! Foreign keys that PostgreSQL enforces on another node act when the client's statement ends.
+//! Foreign keys and deferrable indexes of other nodes are enforced when the client's statement ends.
 //!
 //! A statement that has several writing parts, or changes rows one by one, sends a node several requests. PostgreSQL
-//! would run the actions of foreign keys after each of them, and so delete rows that the statement is yet to change or
-//! return. Therefore the `coordinator` gives such requests the number of their statement, and the `participant` keeps
-//! the events of the keys' triggers until it is asked to fire them.
+//! would enforce the constraints after each of them: a check would see half of the statement, and an action would delete
+//! rows that it is yet to change or return. Therefore the `coordinator` gives such requests the number of their
+//! statement, and the `participant` keeps the events of the constraints' triggers until it is asked to fire them.
 
 pub mod coordinator;
 pub mod participant;

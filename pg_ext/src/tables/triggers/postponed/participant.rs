@@ -5,15 +5,17 @@ use std::ffi::{CStr, c_char};
 use std::ptr::null_mut;
 
 use fdw::session::POSTPONING_STATEMENT;
-use pg::Report;
 use pg::compat::raw;
 use pg::lists::cells;
 use pg::transaction::Subtransaction;
+use pg::{Report, executor};
+use pgrx::itemptr::item_pointer_get_both;
 use pgrx::pg_sys::{self, Datum, ItemPointerData, Oid, QueryDesc, ResultRelInfo, SubTransactionId};
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
 use super::FIRE;
 use crate::node::session_kind::is_node_session;
+use crate::tables::references::built_in;
 use crate::tables::triggers::reports;
 use crate::txn::statement_snapshot::is_the_portals;
 
@@ -28,7 +30,7 @@ struct Event {
     partition: Oid,
     trigger: Oid,
     operation: u32,
-    /// The row as it was and as it is; for INSERT and DELETE both are the same.
+    /// The row as it was and as it is; for INSERT, DELETE and a row that has moved out both are the same.
     rows: [ItemPointerData; 2],
 }
 
@@ -74,7 +76,9 @@ pub unsafe fn postpone(statement: *mut QueryDesc) {
                 continue;
             };
             for (at, trigger) in fdw::triggers_in(triggers).iter().enumerate() {
-                if pg_sys::RI_FKey_trigger_type(trigger.tgfoid) != pg_sys::RI_TRIGGER_NONE as i32 {
+                if pg_sys::RI_FKey_trigger_type(trigger.tgfoid) != pg_sys::RI_TRIGGER_NONE as i32
+                    || trigger.tgfoid.to_u32() == pg_sys::F_UNIQUE_KEY_RECHECK
+                {
                     let function = (*info).ri_TrigFunctions.add(at);
                     (*function).fn_oid = trigger.tgfoid;
                     (*function).fn_addr = Some(record_event);
@@ -140,34 +144,30 @@ pub unsafe fn fire_if_asked(request: *mut QueryDesc) {
 /// SAFETY: `estate` is a running statement's, between AfterTriggerBeginQuery and AfterTriggerEndQuery.
 #[allow(unsafe_code)]
 unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Report> {
-    let [mut old, mut new] = event.rows;
+    let [mut old, new] = event.rows;
     // SAFETY: guarded calls. The transaction has locked the partition and has written the rows, so they are still
     // there. The result relation has its own copy of the triggers.
     unsafe {
         let info = pg_sys::ExecGetTriggerResultRel(estate, event.partition, null_mut());
         let (relation, row) =
             ((*info).ri_RelationDesc, pg_sys::ExecGetTriggerNewSlot(estate, info));
-        let any = &raw mut pg_sys::SnapshotAnyData;
-        let fetch = (*(*relation).rd_tableam).tuple_fetch_row_version;
-        let is_there = pg_sys::ffi::pg_guard_ffi_boundary(|| {
-            fetch.is_some_and(|it| it(relation, &raw mut new, any, row))
-        });
-        let Some(triggers) = (*info).ri_TrigDesc.as_ref().filter(|_| is_there) else {
+        if !executor::fetch_row(relation, new, row) {
             return Err(Report::internal("could not find the row of a postponed trigger"));
-        };
-        for trigger in
-            std::slice::from_raw_parts_mut(triggers.triggers, triggers.numtriggers as usize)
-        {
+        }
+        let mut indexes = null_mut();
+        for trigger in executor::triggers_of(info) {
             let is_meant = trigger.tgoid == event.trigger;
             trigger.tgenabled =
                 if is_meant { pg_sys::TRIGGER_FIRES_ALWAYS } else { pg_sys::TRIGGER_DISABLED }
                     as c_char;
+            if is_meant {
+                indexes = pg_sys::lappend_oid(indexes, trigger.tgconstrindid);
+            }
         }
-        let (no_partition, no_tuple, no_indexes, no_capture) =
-            (null_mut(), null_mut(), null_mut(), null_mut());
+        let (no_tuple, no_capture) = (null_mut(), null_mut());
         match event.operation {
             pg_sys::TRIGGER_EVENT_INSERT => {
-                pg_sys::ExecARInsertTriggers(estate, info, row, no_indexes, no_capture)
+                pg_sys::ExecARInsertTriggers(estate, info, row, indexes, no_capture)
             }
             pg_sys::TRIGGER_EVENT_DELETE => pg_sys::ExecARDeleteTriggers(
                 estate,
@@ -177,19 +177,12 @@ unsafe fn enqueue(estate: *mut pg_sys::EState, event: Event) -> Result<(), Repor
                 no_capture,
                 false,
             ),
-            _ => pg_sys::ExecARUpdateTriggers(
-                estate,
-                info,
-                no_partition,
-                no_partition,
-                &raw mut old,
-                no_tuple,
-                row,
-                no_indexes,
-                no_capture,
-                false,
-            ),
+            _ if item_pointer_get_both(old) == item_pointer_get_both(new) => {
+                built_in::check_moved_row(estate, info, old)
+            }
+            _ => executor::queue_update_triggers(estate, info, old, row, indexes),
         }
+        pg_sys::list_free(indexes);
     }
     Ok(())
 }

@@ -1,33 +1,46 @@
-//! The DELETE with which another node's UPDATE takes a row off this node marks the row as moved.
+//! The requests with which another node moves a row out of a partition, or writes it via the parent.
 //!
-//! A transaction that waits for a row skips it if it was deleted, and fails with 40001 if it was
-//! moved to another partition. SQL has no DELETE that sets this mark. So the executor is given a
-//! wrapper's routine for the partition, which deletes as tuple routing does. Triggers and foreign keys
-//! fire around it as around any deletion.
+//! A transaction that waits for a row skips it if it was deleted, and fails with 40001 if it was moved to another
+//! partition. SQL has no DELETE that sets this mark. So the executor is given a wrapper's routine for the partition,
+//! which deletes as tuple routing does.
 
 use std::ffi::CStr;
 
-use cluster::sharding::MOVES_ROW;
+use cluster::sharding::{MOVES_ROW, VIA_PARENT};
 use pg::Report;
 use pg::compat::raw;
 use pgrx::pg_sys::{CmdType, EState, ResultRelInfo, TM_Result, TupleTableSlot};
 use pgrx::prelude::*;
 
+use super::guarded;
 use crate::node::session_kind::is_node_session;
+use crate::tables::references::built_in;
+use crate::txn::statement_snapshot::is_the_portals;
 
-/// Has the statement mark the rows that it deletes, if it is such a DELETE. A frame without destructors.
+/// Does what the comments in front of a request ask for. A frame without destructors.
 ///
 /// # Safety
 /// `statement` is valid and its executor started.
 #[allow(unsafe_code)]
-pub unsafe fn mark_as_moved(statement: *mut pg_sys::QueryDesc) {
+pub unsafe fn follow_comments(statement: *mut pg_sys::QueryDesc) {
     // SAFETY: a started statement has its text and its plan state. The tag names the struct, which has
     // `mt_nrels` result relations. The routine lives as long as they do.
     unsafe {
-        if (*statement).operation != CmdType::CMD_DELETE
-            || !is_node_session()
+        if !is_node_session()
             || (*(*statement).planstate).type_ != pg_sys::NodeTag::T_ModifyTableState
-            || !CStr::from_ptr((*statement).sourceText).to_bytes().starts_with(MOVES_ROW.as_bytes())
+            || !is_the_portals(&*statement)
+        {
+            return;
+        }
+        let node: *mut pg_sys::ModifyTableState = (*statement).planstate.cast();
+        let text = CStr::from_ptr((*statement).sourceText).to_bytes();
+        let via_parent = text.strip_prefix(VIA_PARENT.as_bytes());
+        if via_parent.is_some() {
+            // Only a partition without ranges can be referenced.
+            built_in::disable_actions((*node).resultRelInfo);
+        }
+        if (*statement).operation != CmdType::CMD_DELETE
+            || !via_parent.unwrap_or(text).starts_with(MOVES_ROW.as_bytes())
         {
             return;
         }
@@ -41,11 +54,16 @@ pub unsafe fn mark_as_moved(statement: *mut pg_sys::QueryDesc) {
             ExecForeignDelete: Some(delete),
             ..Default::default()
         });
-        let node: *mut pg_sys::ModifyTableState = (*statement).planstate.cast();
         for at in 0..(*node).mt_nrels as usize {
             let partition = (*node).resultRelInfo.add(at);
             if (*(*(*partition).ri_RelationDesc).rd_rel).relkind as u8 == pg_sys::RELKIND_RELATION {
                 (*partition).ri_FdwRoutine = routine;
+                if via_parent.is_some() {
+                    built_in::prepare_for_moves(partition);
+                } else if let Some(triggers) = (*partition).ri_TrigDesc.as_mut() {
+                    // To foreign keys the row is deleted, so `delete` has nothing to queue.
+                    triggers.trig_update_after_row = false;
+                }
             }
         }
     }
@@ -83,7 +101,10 @@ unsafe extern "C-unwind" fn delete(
             CHANGES_PARTITION,
         );
         match result {
-            TM_Result::TM_Ok => returned,
+            TM_Result::TM_Ok => {
+                guarded(|| built_in::check_moved_row(estate, partition, *ctid));
+                returned
+            }
             TM_Result::TM_SelfModified if failure.cmax == (*estate).es_output_cid => {
                 std::ptr::null_mut()
             }

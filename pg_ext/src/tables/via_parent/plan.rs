@@ -1,0 +1,145 @@
+//! Decides which statements write via the parent, and makes it their result relation.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char};
+
+use cluster::sharding::VIA_PARENT;
+use pg::lists::{cells, entry_at};
+use pg::{Report, compat, syscache};
+use pgrx::pg_sys::{self, CmdType, List, Query, TargetEntry};
+
+use crate::catalog::distribution_key::key_columns;
+use crate::catalog::registry;
+
+/// The junk column that marks a write via the parent. It holds the old row, or nothing of use for an INSERT.
+pub const OLD_ROW: &CStr = c"shardman_old_row";
+
+/// Whether a statement may give a row other distribution columns, or is the action of a colocated foreign key.
+///
+/// # Safety
+/// `query` is valid, and `source` is null or its text.
+pub unsafe fn is_required(query: *mut Query, source: *const c_char) -> Result<bool, Report> {
+    // SAFETY: `source` is a C string, and the parts belong to `query`.
+    unsafe {
+        for part in sharded_writes(query)? {
+            let is_action = !source.is_null()
+                && CStr::from_ptr(source).to_bytes().starts_with(VIA_PARENT.as_bytes());
+            if is_action || may_change_key(part)? {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Has a statement write via the parent. That includes all parts that update or delete rows of sharded tables, since the
+/// actions of their foreign keys must run in the order of the changes.
+///
+/// # Safety
+/// `query` is valid and belongs to the planner.
+pub unsafe fn mark(query: *mut Query) -> Result<(), Report> {
+    // SAFETY: each part has a result relation, and junk columns may follow any target list.
+    unsafe {
+        for part in sharded_writes(query)? {
+            let value = match (*part).commandType {
+                CmdType::CMD_INSERT if !may_change_key(part)? => continue,
+                CmdType::CMD_INSERT => pg_sys::makeBoolConst(false, true).cast(),
+                _ => {
+                    let index = (*part).resultRelation;
+                    let row =
+                        pg_sys::makeWholeRowVar(entry_at((*part).rtable, index), index, 0, false);
+                    // The actions of a MERGE would read a bare reference, and miss a concurrent update of the row.
+                    let form = pg_sys::CoercionForm::COERCE_IMPLICIT_CAST;
+                    pg_sys::makeRelabelType(
+                        row.cast(),
+                        pg_sys::RECORDOID,
+                        -1,
+                        pg_sys::InvalidOid,
+                        form,
+                    )
+                    .cast()
+                }
+            };
+            let last = cells::<TargetEntry>((*part).targetList).map(|it| (*it).resno).max();
+            let name = pg_sys::pstrdup(OLD_ROW.as_ptr());
+            let column = pg_sys::makeTargetEntry(value, last.unwrap_or(0) + 1, name, true);
+            (*part).targetList = pg_sys::lappend((*part).targetList, column.cast());
+        }
+    }
+    Ok(())
+}
+
+/// Whether a target list has the mark. Raises nothing.
+///
+/// # Safety
+/// `columns` is a target list.
+pub unsafe fn is_marked(columns: *mut List) -> bool {
+    // SAFETY: the name of an entry is null or a C string.
+    unsafe {
+        cells::<TargetEntry>(columns).any(|it| {
+            (*it).resjunk && !(*it).resname.is_null() && CStr::from_ptr((*it).resname) == OLD_ROW
+        })
+    }
+}
+
+/// Makes the parent the only result relation of a marked query's final paths. A frame without destructors.
+///
+/// # Safety
+/// `result` is the final relation of `root`.
+pub unsafe fn choose_parent(root: *mut pg_sys::PlannerInfo, result: *mut pg_sys::RelOptInfo) {
+    // SAFETY: all final paths of a query that writes are ModifyTablePaths.
+    unsafe {
+        if (*(*root).parse).resultRelation > 0 && is_marked((*root).processed_tlist) {
+            pg::callback(|| {
+                cells((*result).pathlist).for_each(|path| compat::modify_parent_only(root, path));
+                Ok(())
+            });
+        }
+    }
+}
+
+/// The query and those of its WITH that write a sharded table.
+///
+/// SAFETY: `query` is valid.
+unsafe fn sharded_writes(query: *mut Query) -> Result<Vec<*mut Query>, Report> {
+    let mut found = Vec::new();
+    // SAFETY: only the WITH queries of the top level can write, and they have been analysed.
+    unsafe {
+        let with =
+            cells::<pg_sys::CommonTableExpr>((*query).cteList).map(|it| (*it).ctequery.cast());
+        for part in with.chain([query]).filter(|it| (**it).resultRelation > 0) {
+            let entry = &*entry_at((*part).rtable, (*part).resultRelation);
+            if entry.relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
+                && registry()?.table_of(entry.relid).is_some()
+            {
+                found.push(part);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Whether an UPDATE, or a BEFORE trigger of any write without ON CONFLICT, assigns to a distribution column.
+///
+/// SAFETY: `part` is a valid query that writes a table.
+unsafe fn may_change_key(part: *mut Query) -> Result<bool, Report> {
+    // SAFETY: the parser has locked the result relation.
+    unsafe {
+        let rel = (*entry_at((*part).rtable, (*part).resultRelation)).relid;
+        let commands: Vec<_> = match (*part).commandType {
+            _ if !(*part).onConflict.is_null() => return Ok(false),
+            CmdType::CMD_MERGE => cells::<pg_sys::MergeAction>((*part).mergeActionList)
+                .map(|it| (*it).commandType)
+                .collect(),
+            command => vec![command],
+        };
+        let key = registry()?.table_of(rel).map(key_columns).transpose()?.unwrap_or_default();
+        let is_assigned = |name: &String| {
+            let number = syscache::column_number(rel, name);
+            cells::<TargetEntry>((*part).targetList)
+                .any(|it| !(*it).resjunk && (*it).resno == number)
+        };
+        Ok((*part).commandType == CmdType::CMD_UPDATE && key.iter().any(is_assigned)
+            || fdw::triggers_assign(rel, &commands, &key))
+    }
+}

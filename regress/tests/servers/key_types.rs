@@ -1,0 +1,72 @@
+//! ALTER COLUMN TYPE of a distribution column.
+
+use regress::TestCluster;
+
+use crate::twins::{Twins, are_refused, are_unsupported, dump_and_restore};
+
+const ROWS: &str = "SELECT * FROM t LEFT JOIN c USING (id) ORDER BY id";
+
+#[test]
+fn an_integer_key_becomes_a_bigint() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE t (id int PRIMARY KEY, mail text UNIQUE)",
+        "distributed_by = 'id', num_parts = 5",
+    )?;
+    twins.create(
+        "CREATE TABLE c (id int REFERENCES t ON UPDATE CASCADE, n int)",
+        "distributed_by = 'id', colocate_with = 't'",
+    )?;
+    twins.compare(
+        &[
+            "INSERT INTO t SELECT i, i FROM generate_series(-20, 20) AS i; INSERT INTO c SELECT id, id FROM t",
+            "CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+             CREATE TRIGGER pass BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION pass()",
+            "BEGIN; ALTER TABLE t ALTER id TYPE smallint; ROLLBACK",
+            "ALTER TABLE t ALTER id TYPE bigint USING id::bigint",
+            "INSERT INTO t VALUES (5000000000, 'big')",
+            "SELECT * FROM t WHERE mail = 'big'",
+            "INSERT INTO t VALUES (-7, 'again')",
+            "SELECT * FROM t JOIN c USING (id) WHERE id = -7",
+            "UPDATE t SET id = 70 WHERE id = 7",
+            "ALTER TABLE t ALTER id TYPE int",
+        ],
+        ROWS,
+    )?;
+    twins.nodes[0].run("SET LOCAL shardman.broadcast_ddl = on; DROP FUNCTION pass CASCADE")?;
+    dump_and_restore(&cluster, "c, t")?;
+    twins
+        .compare(&["ALTER TABLE c ALTER id TYPE bigint", "UPDATE t SET id = id + 6000000000"], ROWS)
+}
+
+#[test]
+fn a_type_that_would_misplace_rows_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int, name varchar(5), n int) WITH (distributed_by = 'id, name', num_parts = 4);
+         INSERT INTO t SELECT i, 'a  ', i FROM generate_series(1, 9) AS i",
+    )?;
+    are_unsupported(
+        &session,
+        &[
+            "ALTER TABLE t ALTER id TYPE numeric",
+            "ALTER TABLE t ALTER id TYPE bigint USING id + 1",
+            "ALTER TABLE t ALTER id TYPE bigint USING n",
+            "ALTER TABLE t ALTER name TYPE varchar(1)",
+            "ALTER TABLE t ALTER name TYPE char(9)",
+            "ALTER TABLE t ALTER name TYPE text COLLATE \"C\"",
+        ],
+    )?;
+    are_refused(&session, &[("ALTER TABLE t ALTER id TYPE bigint, DROP name", "42P16")])?;
+    session.run("ALTER TABLE t ALTER name TYPE varchar(9); ALTER TABLE t ALTER name TYPE text")?;
+    are_refused(&session, &[("ALTER TABLE t DROP name", "42P16")])?;
+    // This is what the hint advises.
+    session.run(
+        "BEGIN; SELECT shardman.redistribute_table('t', 'n'); ALTER TABLE t ALTER id TYPE numeric;
+         SELECT shardman.redistribute_table('t', 'id, name'); COMMIT",
+    )?;
+    assert_eq!(cluster.session(2)?.integer("SELECT n FROM t WHERE id = 7 AND name = 'a  '")?, 7);
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Statements that work on a plain table, and that PostgreSQL refuses on a partitioned one with foreign partitions.
+
+use regress::TestCluster;
+
+use crate::privileges::allow_programs;
+use crate::twins::{Twins, are_refused};
+
+#[test]
+fn definitions_may_qualify_a_column_or_collate_the_key() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (name text, n int)", "distributed_by = 'name', num_parts = 4")?;
+    twins.compare(
+        &[
+            "ALTER TABLE t ADD CHECK (t.n > 0), ADD twice int GENERATED ALWAYS AS (t.n * 2) STORED",
+            "CREATE UNIQUE INDEX ON t (name COLLATE \"C\")",
+            "INSERT INTO t SELECT i, i FROM generate_series(1, 9) AS i",
+            "INSERT INTO t VALUES ('a', 0)",
+            "ALTER TABLE t ALTER name TYPE varchar",
+            "INSERT INTO t VALUES ('1', 1)",
+            "INSERT INTO t SELECT i, 7 FROM generate_series(1, 12) AS i ON CONFLICT (name) DO UPDATE SET n = 8",
+        ],
+        "TABLE t ORDER BY name",
+    )
+}
+
+#[test]
+fn copy_accepts_freeze() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    allow_programs(&cluster)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 4)")?;
+    session.run("TRUNCATE t; COPY t FROM PROGRAM 'seq 20' (FREEZE, FORMAT csv)")?;
+    assert_eq!(cluster.session(2)?.integer("SELECT sum(k) FROM t")?, 210);
+    Ok(())
+}
+
+#[test]
+fn a_cursor_moves_backward_over_a_small_result() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (k int, n int) WITH (distributed_by = 'k', num_parts = 4);
+         INSERT INTO t SELECT i % 9, i FROM generate_series(1, 5000) AS i; ANALYZE t",
+    )?;
+    for condition in ["true", "k = 1", "k = 3"] {
+        let rows = session.rows(&format!(
+            "DECLARE c CURSOR FOR SELECT n FROM t WHERE {condition}; FETCH 3 c; FETCH PRIOR c"
+        ))?;
+        assert_eq!(rows[3], rows[1], "{condition}");
+    }
+    are_refused(
+        &session,
+        &[("SET work_mem = 64; DECLARE c CURSOR FOR TABLE t; FETCH 3 c; FETCH PRIOR c", "55000")],
+    )
+}
