@@ -19,6 +19,8 @@ pub mod jobs;
 pub mod links;
 mod log_limits;
 pub mod metadata;
+#[cfg(test)]
+mod parser_properties;
 pub mod rebalance;
 pub mod redistribution;
 pub mod replication;
