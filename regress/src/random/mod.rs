@@ -12,9 +12,11 @@
 //!   `present` and `literals`: what they draw from;
 //! - `draw_schema`: schema changes that reach further than one table;
 //! - `grammar`: statements that nest all clauses freely, over few types;
+//! - `constraints`: transactions over tables with foreign keys and triggers;
 //! - `shrink`: makes a statement that differs smaller.
 
 mod change;
+pub mod constraints;
 mod draw_change;
 mod draw_ddl;
 mod draw_expression;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use regress::random::grammar::{Comparison, Findings};
-use regress::random::{explore, explore_foreign};
+use regress::random::{constraints, explore, explore_foreign};
 use regress::{Shape, TestCluster};
 
 use crate::twins::cluster_and_plain;
@@ -86,12 +86,24 @@ fn more_generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> 
 }
 
 /// Compares 100 statements of the grammar for each seed.
-fn compare_grammar(mut seeds: impl Iterator<Item = u64>) -> anyhow::Result<()> {
+fn compare_grammar(seeds: impl Iterator<Item = u64>) -> anyhow::Result<()> {
+    compare(seeds, |on, seed, findings| on.run(seed, 100, findings))
+}
+
+/// Compares 12 transactions over tables with constraints and triggers for each seed.
+fn compare_constraints(seeds: impl Iterator<Item = u64>) -> anyhow::Result<()> {
+    compare(seeds, |on, seed, findings| constraints::compare(on, seed, 12, findings))
+}
+
+fn compare(
+    mut seeds: impl Iterator<Item = u64>,
+    run: fn(&Comparison, u64, &mut Findings) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let (cluster, plain) = cluster_and_plain()?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<_>>()?;
     let comparison = Comparison { nodes, plain: plain.session(1)? };
     let mut findings = Findings::default();
-    let done = seeds.try_for_each(|seed| comparison.run(seed, 100, &mut findings));
+    let done = seeds.try_for_each(|seed| run(&comparison, seed, &mut findings));
     println!("{findings}");
     done?;
     assert!(findings.differences.is_empty(), "{} statements differ", findings.differences.len());
@@ -108,10 +120,26 @@ fn statements_of_the_grammar_mean_the_same_on_a_cluster() -> anyhow::Result<()> 
 #[test]
 #[ignore = "takes an hour: other seeds each time"]
 fn more_statements_of_the_grammar_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
+    compare_grammar(new_seeds()?)
+}
+
+#[test]
+fn constraints_and_triggers_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
+    compare_constraints(number("SHARDMAN_RANDOM_SEED")?.map_or(AT_LEAST, |seed| seed..seed + 1))
+}
+
+#[test]
+#[ignore = "takes an hour: other seeds each time"]
+fn more_constraints_and_triggers_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
+    compare_constraints(new_seeds()?)
+}
+
+/// Seeds that no earlier run has had, until the time is up.
+fn new_seeds() -> anyhow::Result<impl Iterator<Item = u64>> {
     let bound = Duration::from_secs(number("SHARDMAN_RANDOM_SECONDS")?.unwrap_or(LONG_SECONDS));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
     let start = Instant::now();
-    compare_grammar((now.as_secs() * 1000..).take_while(|_| start.elapsed() < bound))
+    Ok((now.as_secs() * 1000..).take_while(move |_| start.elapsed() < bound))
 }
 
 #[test]
