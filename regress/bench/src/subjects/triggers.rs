@@ -67,6 +67,16 @@ const CASES: &[Case] = &[
         back: "",
     },
     Case {
+        what: "MERGE on the client's node",
+        statement: "MERGE INTO t USING generate_series(1, $n) g ON t.id + 0 = g WHEN MATCHED THEN UPDATE SET v = v + 1",
+        back: "",
+    },
+    Case {
+        what: "UPDATE of the distribution column",
+        statement: "UPDATE t SET id = id + $n",
+        back: "UPDATE t SET id = id - $n",
+    },
+    Case {
         what: "DELETE, of a foreign key's action",
         statement: "DELETE FROM owner",
         back: "INSERT INTO owner SELECT g FROM generate_series(1, 2 * $n) g;
