@@ -18,8 +18,8 @@ impl Listing {
         self.prepared.insert(node, prepared.into_iter().collect());
     }
 
-    /// Records that a node's followers may lack the end of a part that it does not list. After a failover that part
-    /// would be prepared again.
+    /// Records that a part which a node does not list may turn out to be prepared: its followers lack the part's end,
+    /// or the server that has answered is a standby or an old copy.
     pub fn record_unconfirmed(&mut self, node: NodeId) {
         self.unconfirmed.insert(node);
     }
@@ -27,6 +27,11 @@ impl Listing {
     /// Whether a node answered.
     pub fn has(&self, node: NodeId) -> bool {
         self.prepared.contains_key(&node)
+    }
+
+    /// Whether a node has listed all that is prepared there.
+    pub fn is_complete(&self, node: NodeId) -> bool {
+        self.has(node) && !self.unconfirmed.contains(&node)
     }
 
     /// Whether nobody has a part of a transaction prepared any more, so that its decision can be forgotten. The
@@ -37,10 +42,10 @@ impl Listing {
         participants: &[NodeId],
         is_member: impl Fn(NodeId) -> bool,
     ) -> bool {
-        participants.iter().filter(|node| is_member(**node)).all(|node| {
-            !self.unconfirmed.contains(node)
-                && self.prepared.get(node).is_some_and(|prepared| !prepared.contains(&transaction))
-        })
+        participants
+            .iter()
+            .filter(|node| is_member(**node))
+            .all(|node| self.is_complete(*node) && !self.prepared[node].contains(&transaction))
     }
 }
 

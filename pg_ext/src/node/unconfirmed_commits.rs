@@ -14,6 +14,8 @@ use pg::{compat, session, wal};
 use pgrx::prelude::*;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
+use super::serving::is_confirmed;
+
 /// Nobody has checked since the server's start.
 const NOT_CHECKED: u64 = 0;
 /// The followers have everything that is visible. Smaller than any position in the WAL.
@@ -25,8 +27,9 @@ pub static UNCONFIRMED: Shared<AtomicU64> =
     // SAFETY: zero is a valid atomic integer.
     unsafe { Shared::zeroed(c"shardman unconfirmed commits", || 1) };
 
-/// Shows [`may_lack_commits`] to other nodes. Unlike a function, a setting can be asked of a node of any release,
-/// and needs no update of the extension's catalogue.
+/// Tells other nodes that the node's history may still differ from this server's: its followers [lack
+/// commits](may_lack_commits), or the server is not recognised and may be an old copy. Unlike a function, a setting can
+/// be asked of a node of any release, and needs no update of the extension's catalogue.
 pub const UNCONFIRMED_SETTING: &CStr = c"shardman.has_unconfirmed_commits";
 
 /// Defines [`UNCONFIRMED_SETTING`]. Called once, at load.
@@ -34,13 +37,13 @@ pub const UNCONFIRMED_SETTING: &CStr = c"shardman.has_unconfirmed_commits";
 pub fn define_setting() {
     static UNUSED: GucSetting<bool> = GucSetting::<bool>::new(false);
     unsafe extern "C-unwind" fn show() -> *const c_char {
-        if may_lack_commits() { c"on".as_ptr() } else { c"off".as_ptr() }
+        if !is_confirmed() || may_lack_commits() { c"on".as_ptr() } else { c"off".as_ptr() }
     }
     // SAFETY: the hook raises nothing and returns a static string.
     unsafe {
         GucRegistry::define_bool_guc_with_hooks(
             UNCONFIRMED_SETTING,
-            c"Internal: whether followers that are in sync may lack a commit of this node.",
+            c"Internal: whether this server or its followers that are in sync may lack a commit of this node.",
             c"Other nodes keep their commit decisions meanwhile.",
             &UNUSED,
             GucContext::Internal,

@@ -7,7 +7,7 @@ use anyhow::Context;
 use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(60);
-const TABLE: &str =
+pub const TABLE: &str =
     "CREATE TABLE t (id integer PRIMARY KEY, v text) WITH (distributed_by = 'id', num_parts = 3)";
 
 /// The leaf of `t` that stands on node `node`, and a key that belongs there.
@@ -24,7 +24,7 @@ fn leaf_and_key(cluster: &TestCluster, node: u16) -> anyhow::Result<(String, i64
 }
 
 /// The present incarnation of node `node`.
-fn incarnation(cluster: &TestCluster, node: u16) -> anyhow::Result<String> {
+pub fn incarnation(cluster: &TestCluster, node: u16) -> anyhow::Result<String> {
     let directory = cluster.superuser(node)?.value("SHOW data_directory")?;
     let lives = std::fs::read_to_string(format!("{directory}/shardman/lives"))?;
     Ok(lives.lines().last().context("no incarnation is entered")?.to_owned())
@@ -32,7 +32,7 @@ fn incarnation(cluster: &TestCluster, node: u16) -> anyhow::Result<String> {
 
 /// Leaves a row prepared on node `node` as a part of a transaction of node 1,
 /// `name` being incarnation and xid; returns the row's key.
-fn prepare_by_hand(
+pub fn prepare_by_hand(
     cluster: &TestCluster,
     node: u16,
     name: &str,
@@ -47,14 +47,14 @@ fn prepare_by_hand(
     Ok(key)
 }
 
-fn wait_until_old(session: &Session) -> anyhow::Result<()> {
+pub fn wait_until_old(session: &Session) -> anyhow::Result<()> {
     eventually("the participant has aged", BOUND, || {
         let old = "SELECT count(*) FROM shardman.in_doubt WHERE age > interval '3 seconds'";
         Ok((session.integer(old)? == 1).then_some(()))
     })
 }
 
-fn wait_until_none_is_in_doubt(cluster: &TestCluster, nodes: u16) -> anyhow::Result<()> {
+pub fn wait_until_none_is_in_doubt(cluster: &TestCluster, nodes: u16) -> anyhow::Result<()> {
     eventually("no transaction is in doubt", BOUND, || {
         let mut left = 0;
         for node in 1..=nodes {
@@ -134,7 +134,7 @@ fn a_silent_node_does_not_keep_the_others_waiting() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let first = cluster.session(1)?;
     first.run(TABLE)?;
-    // Recovery's session shows the last of its two queries until the next pass.
+    // Recovery's session shows the last of its queries until the next pass.
     let third = cluster.superuser(3)?;
     eventually("recovery has looked at node 3", BOUND, || {
         let sessions =

@@ -36,6 +36,11 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
     Ok(local_outcome(transaction, state))
 }
 
+/// Whether the cluster has recognised this data directory as its node's.
+pub fn is_recognised() -> Result<bool, Report> {
+    Ok(outcome_of_unrecognised()?.is_none())
+}
+
 /// The outcome to report while the cluster has not recognised this data directory: an old copy does not know how its
 /// transactions ended.
 fn outcome_of_unrecognised() -> Result<Option<LocalOutcome>, Report> {

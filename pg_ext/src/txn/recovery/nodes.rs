@@ -36,18 +36,23 @@ impl Sessions {
         member: &Member,
         listing: &mut Listing,
     ) -> Result<Vec<Prepared>, Report> {
+        // Asked before the list, for a server that is promoted or recognised meanwhile, and after it, since a node
+        // records an unconfirmed commit before the part leaves its list.
+        let may_have_omitted = self.may_omit_parts(member)?;
         let found = self.list(member)?;
-        // Asked second: a node records an unconfirmed commit before the part leaves its list.
-        let setting = UNCONFIRMED_SETTING.to_string_lossy().into_owned();
-        let reply = self.run(
-            member,
-            RemoteQuery::new("SELECT pg_catalog.current_setting($1, true)", &[&setting]),
-        )?;
-        if reply.one::<Option<String>>()?.as_deref() == Some("on") {
+        if may_have_omitted || self.may_omit_parts(member)? {
             listing.record_unconfirmed(member.id);
         }
         listing.note(member.id, found.iter().map(|part| part.gid.transaction));
         Ok(found)
+    }
+
+    /// Whether a part that the member's server does not list may turn out to be prepared. A standby lists none until
+    /// its promotion has ended, although it has the node's address before.
+    fn may_omit_parts(&mut self, member: &Member) -> Result<bool, Report> {
+        let setting = UNCONFIRMED_SETTING.to_string_lossy().into_owned();
+        let sql = "SELECT pg_catalog.pg_is_in_recovery() OR pg_catalog.current_setting($1, true)::boolean IS TRUE";
+        self.run(member, RemoteQuery::new(sql, &[&setting]))?.one()
     }
 
     /// Parts of distributed transactions that are prepared on a member.

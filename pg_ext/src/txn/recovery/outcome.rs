@@ -6,7 +6,7 @@ use pgrx::prelude::*;
 
 use super::decision::{decision_of, promise_abort};
 use super::failover::decided_by_failover;
-use super::local::outcome_here;
+use super::local::{is_recognised, outcome_here};
 use crate::catalog::queries;
 use crate::node::identity::my_identity;
 use crate::node::serving;
@@ -31,7 +31,8 @@ pub fn answer(gid: &Gid) -> Result<Answer, Report> {
     if is_prepared_here(gid)? {
         return Ok(Answer::Prepared);
     }
-    if !gid.participants.contains(&me) {
+    // An old copy of this node's server lacks parts that the node has prepared or committed.
+    if !gid.participants.contains(&me) || !is_recognised()? {
         return Ok(Answer::Unknown);
     }
     Spi::run(&format!("SET LOCAL lock_timeout = '{PROMISE_LOCK_TIMEOUT}'"))?;

@@ -121,18 +121,18 @@ impl Pass<'_> {
             }
             match self.sessions.survey(member, &mut self.listing) {
                 Ok(found) => self.prepared.extend(found),
-                Err(report) => {
-                    // What is prepared on a node whose partitions have failed over is in no snapshot.
-                    if !member.is_down || has_partitions(member.id) {
-                        self.tally.leftovers = Leftovers::Some;
-                    }
-                    // An unreachable node is checked again in the next pass.
-                    if !is_unreachable(&report) {
-                        let Report { message, .. } = report;
-                        let error = format!("could not look at node {}: {message}", member.id);
-                        self.tally.errors.push(error);
-                    }
+                // An unreachable node is checked again in the next pass.
+                Err(report) if is_unreachable(&report) => {}
+                Err(Report { message, .. }) => {
+                    let error = format!("could not look at node {}: {message}", member.id);
+                    self.tally.errors.push(error);
                 }
+            }
+            // What is prepared on a node whose partitions have failed over is in no snapshot.
+            if !self.listing.is_complete(member.id)
+                && (!member.is_down || has_partitions(member.id))
+            {
+                self.tally.leftovers = Leftovers::Some;
             }
         }
     }

@@ -23,5 +23,6 @@ mod replicas;
 mod schedule;
 mod server;
 mod standbys;
+mod unlisted_parts;
 mod waiting_commits;
 pub mod witness;
