@@ -38,8 +38,8 @@ pub use cluster_map::{
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
 pub use modify::{
-    ChangedRows, Readers, RemoteWriter, RowChange, Writing, begin_counting, end_counting,
-    modified_by_trigger, note_readers_of_copy, process_reports, process_reports_now,
+    ChangedRows, Readers, RemoteWriter, RowChange, Writing, affected_twice, begin_counting,
+    end_counting, modified_by_trigger, note_readers_of_copy, process_reports, process_reports_now,
     within_trigger,
 };
 pub use options::{OPTIONS, validate_options};

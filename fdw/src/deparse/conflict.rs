@@ -60,12 +60,11 @@ pub unsafe fn conflict_clause(
 ) -> Result<OnConflict, NotShippable> {
     // SAFETY: `plan` belongs to the executor, and `root` is open.
     unsafe {
+        if (*plan).onConflictAction != pg_sys::OnConflictAction::ONCONFLICT_UPDATE {
+            return Ok(skipping_clause(plan, root));
+        }
         let mut clause = b" ON CONFLICT".to_vec();
         clause.extend(conflict_target((*plan).arbiterIndexes, root));
-        if (*plan).onConflictAction != pg_sys::OnConflictAction::ONCONFLICT_UPDATE {
-            clause.extend(b" DO NOTHING");
-            return Ok(OnConflict { clause, has_alias: false, parameters: 0 });
-        }
         let mut printer = Printer { context: context(root), target, there, parameters };
         clause.extend(b" DO UPDATE SET ");
         let columns = ints((*plan).onConflictCols);
@@ -102,6 +101,22 @@ pub unsafe fn conflict_clause(
             clause.extend(conditions.join(&b" AND "[..]));
         }
         Ok(OnConflict { clause, has_alias: true, parameters: count })
+    }
+}
+
+/// The clause of a plan with DO NOTHING.
+///
+/// # Safety
+/// `plan` belongs to the executor, and `root` is open.
+pub unsafe fn skipping_clause(
+    plan: *mut pg_sys::ModifyTable,
+    root: pg_sys::Relation,
+) -> OnConflict {
+    // SAFETY: the arbiters are indexes of `root`.
+    let target = unsafe { conflict_target((*plan).arbiterIndexes, root) };
+    OnConflict {
+        clause: [b" ON CONFLICT", &target[..], b" DO NOTHING"].concat(),
+        ..OnConflict::default()
     }
 }
 

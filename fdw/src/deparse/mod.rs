@@ -16,13 +16,13 @@ mod select;
 mod statement;
 
 pub use assignments::is_assigned_by_sub_select;
-pub use conflict::{ALIAS, OnConflict, conflict_clause, recording_clause};
+pub use conflict::{ALIAS, OnConflict, conflict_clause, recording_clause, skipping_clause};
 pub use direct::{Direct, direct_statement};
 pub use from::{Condition, From, JoinKind};
 pub use leaf_schema::at_owner;
 pub use modify::{
-    copy_statement, delete_statement, insert_statement, lock_statement, truncate_statement,
-    update_statement,
+    batch_delete_statement, copy_statement, delete_statement, insert_statement, lock_statement,
+    truncate_statement, update_statement,
 };
 pub use order::{Bound, SortKey, limit_clause};
 pub use parameters::{Parameters, typed, without_domain_check};

@@ -100,6 +100,14 @@ pub fn delete_statement(
     sql
 }
 
+/// The DELETE of several locked rows, whose ctids are its parameters. Unlike `= ANY`, this form finds rows by their
+/// ctids in a partition with ranges, too.
+pub fn batch_delete_statement(relation: &RemoteRelation, rows: usize) -> Vec<u8> {
+    let conditions = Vec::from_iter((1..=rows).map(|at| format!("ctid = ${at}")));
+    [b"DELETE FROM ", &relation.sql_name[..], b" WHERE ", conditions.join(" OR ").as_bytes()]
+        .concat()
+}
+
 /// The WHERE clause for a row's ctid. After waiting for a concurrent change, PostgreSQL rechecks all conditions except
 /// the one that found the row, so the ctid of an unlocked row is compared twice.
 fn at_ctid(is_locked: bool) -> &'static [u8] {

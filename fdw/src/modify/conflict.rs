@@ -16,15 +16,17 @@
 
 use std::cell::RefCell;
 
+use pg::executor::opened_relation;
 use pg::lists::{cells, oids};
+use pg::rows::Required;
 use pg::strings::bytes_of;
 use pg::{Error, Report};
 use pgrx::pg_sys;
 
 use super::readers::has_effects;
-use crate::deparse::{OnConflict, Parameters, conflict_clause, recording_clause};
+use crate::deparse::{OnConflict, Parameters, conflict_clause, recording_clause, skipping_clause};
 use crate::placement::Placement;
-use crate::row_triggers::alias_of;
+use crate::row_triggers::{ALL_FIRED, alias_of};
 use crate::session;
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
@@ -114,13 +116,37 @@ pub unsafe fn begin(
             },
         };
         if is_guarded {
-            let first_command_id = first_command_id((*node).ps.state, there)?;
-            conflict.parameters.push((pg_sys::INT4OID.to_u32(), Format::Binary));
-            conflict.wire.extend(4i32.to_be_bytes());
-            conflict.wire.extend(first_command_id.to_be_bytes());
+            conflict.add_guard((*node).ps.state, there)?;
         }
         hide_arbiters(node, root);
         Ok(conflict)
+    }
+}
+
+/// Builds the clause for a partition that is written via its parent; `None` if the statement has none.
+///
+/// # Safety
+/// `node` is running, with the parent as its only result relation.
+pub unsafe fn via_parent(
+    node: *mut pg_sys::ModifyTableState,
+    there: Placement,
+) -> Result<Option<Conflict>, Error> {
+    // SAFETY: the plan of `node` is a ModifyTable, and the executor has opened its result relation.
+    unsafe {
+        let (plan, estate) = ((*node).ps.plan.cast::<pg_sys::ModifyTable>(), (*node).ps.state);
+        if (*plan).onConflictAction == pg_sys::OnConflictAction::ONCONFLICT_NONE {
+            return Ok(None);
+        }
+        let parent = opened_relation(estate, (*(*node).resultRelInfo).ri_RangeTableIndex)
+            .required("the parent")?;
+        refuse_ambiguous_arbiters(&oids((*plan).arbiterIndexes), parent)?;
+        if (*plan).onConflictAction == pg_sys::OnConflictAction::ONCONFLICT_NOTHING {
+            return Ok(Some(Conflict { on: skipping_clause(plan, parent), ..Conflict::default() }));
+        }
+        let on = recording_clause(plan, parent, Some(ALL_FIRED));
+        let mut conflict = Conflict { on, is_resolved_here: true, ..Conflict::default() };
+        conflict.add_guard(estate, there)?;
+        Ok(Some(conflict))
     }
 }
 
@@ -174,6 +200,14 @@ impl Conflict {
     /// `ON CONFLICT DO NOTHING` without a target, or nothing.
     pub fn nothing(is_wanted: bool) -> Conflict {
         Conflict { on: OnConflict::nothing(is_wanted), ..Conflict::default() }
+    }
+
+    /// Adds the parameter of `shardman.is_first_change`.
+    fn add_guard(&mut self, estate: *mut pg_sys::EState, there: Placement) -> Result<(), Error> {
+        self.parameters.push((pg_sys::INT4OID.to_u32(), Format::Binary));
+        self.wire.extend(4i32.to_be_bytes());
+        self.wire.extend(first_command_id(estate, there)?.to_be_bytes());
+        Ok(())
     }
 
     /// SAFETY: expressions of the node's plan without columns.
@@ -297,4 +331,13 @@ unsafe fn checks_conflicts(options: *mut pg_sys::List) -> bool {
         cells::<pg_sys::WithCheckOption>(options)
             .any(|o| !matches!((*o).kind, WCO_VIEW_CHECK | WCO_RLS_INSERT_CHECK))
     }
+}
+
+/// PostgreSQL's error for a conflict with a row of the same statement.
+pub fn affected_twice() -> Report {
+    Report::new(
+            pgrx::PgSqlErrorCode::ERRCODE_CARDINALITY_VIOLATION,
+            "ON CONFLICT DO UPDATE command cannot affect row a second time",
+        )
+        .hint("Ensure that no rows proposed for insertion within the same command have duplicate constrained values.")
 }

@@ -41,27 +41,69 @@ pub struct Resolver {
 }
 
 /// A query for one row of the relation.
-struct Lookup {
+pub struct Lookup {
     statement: Statement,
     rows: Returning,
 }
 
 impl Lookup {
-    /// `select` has a column for each of `columns`.
+    /// The query for the row with which the last INSERT has conflicted.
     ///
-    /// SAFETY: the descriptor and the memory context of `rows` outlive the value.
-    unsafe fn new(select: Vec<u8>, rows: Returning) -> Lookup {
-        let statement = Statement {
-            result_formats: rows.formats().into(),
-            ..Statement::prepared(select.into())
-        };
-        Lookup { statement, rows }
+    /// # Safety
+    /// The remote partition `relation` and `context` outlive the value.
+    pub unsafe fn of_existing(
+        relation: pg_sys::Relation,
+        context: pg_sys::MemoryContext,
+    ) -> Result<Lookup, Error> {
+        let from = ["", " WHERE r1.ctid = (SELECT shardman.take_conflict())::tid"];
+        // SAFETY: both outlive the value.
+        unsafe { Lookup::new(relation, context, "r1", Some(CTID), from) }
+    }
+
+    /// Selects the columns of `row` and a system column. The partition stands between the two parts of `from`.
+    ///
+    /// SAFETY: the remote partition `relation` and `context` outlive the value.
+    unsafe fn new(
+        relation: pg_sys::Relation,
+        context: pg_sys::MemoryContext,
+        row: &str,
+        system: Option<i32>,
+        from: [&str; 2],
+    ) -> Result<Lookup, Error> {
+        // SAFETY: the relation is open.
+        unsafe {
+            let all = attributes((*relation).rd_att);
+            let there = RemoteRelation::of((*relation).rd_id, Placement::of((*relation).rd_id)?);
+            let columns = Vec::from_iter(all.iter().map(|it| i32::from(it.number)).chain(system));
+            let name = |number: &i32| {
+                [row.as_bytes(), b".", &there.column_by_number(&all, *number)].concat()
+            };
+            let names = Vec::from_iter(columns.iter().map(name)).join(&b", "[..]);
+            let [before, after] = from.map(str::as_bytes);
+            let select = [
+                b"SELECT ",
+                &names[..],
+                b" FROM ",
+                before,
+                &there.sql_name,
+                b" AS ",
+                ALIAS.to_bytes(),
+                after,
+            ];
+            let rows = Returning::new(&all, &columns, (*relation).rd_att, context);
+            let statement = Statement {
+                result_formats: rows.formats().into(),
+                ..Statement::prepared(select.concat().into())
+            };
+            Ok(Lookup { statement, rows })
+        }
     }
 
     /// Puts the row into `slot`; false if there is none.
     ///
-    /// SAFETY: `slot` has the relation's descriptor.
-    unsafe fn run(&mut self, on: &Rc<Slot>, slot: *mut TupleTableSlot) -> Result<bool, Error> {
+    /// # Safety
+    /// `slot` has the relation's descriptor.
+    pub unsafe fn run(&mut self, on: &Rc<Slot>, slot: *mut TupleTableSlot) -> Result<bool, Error> {
         let request = Request::new(&self.statement, &[]);
         let reply = session::collect(on, on.send(&request)?, &self.statement)?;
         // SAFETY: `slot` has the relation's descriptor.
@@ -88,7 +130,6 @@ impl Resolver {
             let relation = (*info).ri_RelationDesc;
             let context = (*(*node).ps.state).es_query_cxt;
             let all = attributes((*relation).rd_att);
-            let there = RemoteRelation::of((*relation).rd_id, Placement::of((*relation).rd_id)?);
             let plan: *mut pg_sys::ModifyTable = (*node).ps.plan.cast();
             // The plan has the parent's numbers.
             let parent = (*(*root).ri_RelationDesc).rd_id;
@@ -103,37 +144,13 @@ impl Resolver {
                 .filter(|a| is_any || assigned.contains(&a.name))
                 .map(|a| i32::from(a.number))
                 .collect();
-            let columns: Vec<i32> = all.iter().map(|a| i32::from(a.number)).collect();
-            let names = |prefix: &str| {
-                let names = columns.iter().map(|n| {
-                    [prefix.as_bytes(), there.column_by_number(&all, *n).as_slice()].concat()
-                });
-                names.collect::<Vec<_>>().join(&b", "[..])
-            };
-            let from = [there.sql_name.as_slice(), b" AS ", ALIAS.to_bytes()].concat();
-            let with_ctid: Vec<i32> = columns.iter().copied().chain([CTID]).collect();
-            let select = [
-                b"SELECT ".as_slice(),
-                &names("r1."),
-                b", r1.ctid FROM ",
-                &from,
-                b" WHERE r1.ctid = (SELECT shardman.take_conflict())::tid",
-            ];
-            let rows = Returning::new(&all, &with_ctid, (*relation).rd_att, context);
-            let existing = Lookup::new(select.concat(), rows);
+            let existing = Lookup::of_existing(relation, context)?;
             let has_triggers =
                 (*root).ri_TrigDesc.as_ref().is_some_and(|t| t.trig_insert_before_row);
-            let proposed = has_triggers.then(|| {
-                let select = [
-                    b"SELECT ".as_slice(),
-                    &names("(p.proposed)."),
-                    b" FROM (SELECT shardman.proposed_row(r1.*) AS proposed FROM ",
-                    &from,
-                    b" LIMIT 1) AS p",
-                ];
-                let rows = Returning::new(&all, &columns, (*relation).rd_att, context);
-                Lookup::new(select.concat(), rows)
-            });
+            let from = ["(SELECT shardman.proposed_row(r1.*) AS proposed FROM ", " LIMIT 1) AS p"];
+            let proposed = has_triggers
+                .then(|| Lookup::new(relation, context, "(p.proposed)", None, from))
+                .transpose()?;
             let update = ModifyState::create(Shape {
                 fires_triggers,
                 transition: std::ptr::null_mut(),

@@ -34,6 +34,7 @@ pub use callbacks::{
     batch_insert, batch_size, begin_insert, begin_modify, delete, end_insert, end_modify, insert,
     update,
 };
+pub use conflict::affected_twice;
 pub use direct::iterate_direct;
 pub use direct_plan::plan_direct;
 pub use explain::explain_modify;

@@ -13,10 +13,9 @@ use pgrx::pg_sys::{self, CmdType, ModifyTableState, NodeTag, Plan};
 
 use super::private::ModifyPrivate;
 use super::state::ModifyState;
-use crate::transport::Ticket;
 use crate::{row_triggers, session};
 
-/// The maximum number of pending replies for one partition.
+/// The maximum number of rows with pending replies for one partition.
 const MAX_PENDING: usize = 200;
 
 /// Whether the changes of a partition can be pipelined, because their outcome is known in advance. The plan must return
@@ -88,19 +87,19 @@ pub unsafe fn gives_each_row_once(plan: *mut Plan) -> bool {
 }
 
 impl ModifyState {
-    /// Sends the composed row without waiting for the reply.
-    pub fn send_pipelined(&mut self) -> Result<(), Error> {
-        let (ticket, _) = self.send(1)?;
-        self.owed.push(ticket);
-        if self.owed.len() >= MAX_PENDING { self.await_pipelined() } else { Ok(()) }
+    /// Sends the composed rows without waiting for the reply.
+    pub fn send_pipelined(&mut self, rows: usize) -> Result<(), Error> {
+        let (ticket, _) = self.send(rows)?;
+        self.owed.push((ticket, rows));
+        let pending: usize = self.owed.iter().map(|(_, rows)| rows).sum();
+        if pending >= MAX_PENDING { self.await_pipelined() } else { Ok(()) }
     }
 
     /// Waits for all pending replies and checks that each row was changed.
     pub fn await_pipelined(&mut self) -> Result<(), Error> {
-        let owed: Vec<Ticket> = std::mem::take(&mut self.owed);
-        for ticket in owed {
+        for (ticket, rows) in std::mem::take(&mut self.owed) {
             let reply = session::collect(&self.slot, ticket, &self.one_row)?;
-            if reply.affected() == 0 {
+            if reply.affected() < rows as u64 {
                 return Err(modified_by_trigger(self.operation));
             }
         }

@@ -1,7 +1,8 @@
 //! A remote partition that is written via its parent, with the results of a table access method.
 //!
 //! The node only stores the rows: the table's triggers and the actions of foreign keys run on the coordinator. A row is
-//! locked before it is changed, so the change need not be waited for.
+//! locked before it is changed, so the change need not be waited for. Successive insertions or deletions share a request,
+//! which keeps the order of changes within the partition.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -11,6 +12,7 @@ use std::rc::Rc;
 
 use pg::attributes::attributes;
 use pg::memory::ContextGuard;
+use pg::rows::Required;
 use pg::{Error, compat};
 use pgrx::itemptr::item_pointer_get_both;
 use pgrx::pg_sys::TM_Result::{TM_Deleted, TM_Ok, TM_SelfModified, TM_Updated};
@@ -19,7 +21,8 @@ use pgrx::pg_sys::{
     TM_Result, TupleTableSlot,
 };
 
-use super::conflict::Conflict;
+use super::conflict::{self, Conflict};
+use super::conflict_resolver::Lookup;
 use super::private::ModifyPrivate;
 use super::recheck::may_have_changed;
 use super::row_locker::{Locked, RowLocker};
@@ -27,6 +30,9 @@ use super::state::{ModifyState, Shape};
 use crate::deparse::RowLock;
 use crate::placement::Placement;
 use crate::session::{self, StatementSnapshot};
+
+/// The size in bytes at which a batch is sent, however few rows it has.
+const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// The remote rows that the parts of a statement have changed, by partition and by the ctid at which they were read.
 pub type ChangedRows = RefCell<HashSet<(Oid, (u32, u16))>>;
@@ -103,6 +109,10 @@ pub struct RemoteWriter {
     ctid: ItemPointerData,
     /// The state for each kind of change; null until its first use. It lives in the statement's memory.
     states: [*mut ModifyState; 4],
+    /// The kind and the number of the changes that are composed and not yet sent.
+    batch: Option<(RowChange, usize)>,
+    /// The state for ON CONFLICT, and the query for the row that DO UPDATE changes.
+    upsert: Option<(*mut ModifyState, Option<Lookup>)>,
     /// The lockers for FOR NO KEY UPDATE and FOR UPDATE.
     lockers: [Option<RowLocker>; 2],
 }
@@ -121,7 +131,7 @@ impl RemoteWriter {
             let placement = Placement::of((*relation).rd_id)?;
             let is_unlocked = (*writing.node).operation == CmdType::CMD_MERGE
                 || may_have_changed(writing.node, placement, relation);
-            Ok(RemoteWriter {
+            let mut writer = RemoteWriter {
                 writing,
                 relation,
                 rel: (*relation).rd_id,
@@ -132,8 +142,12 @@ impl RemoteWriter {
                 read_at: ItemPointerData::default(),
                 ctid: ItemPointerData::default(),
                 states: [null_mut(); 4],
+                batch: None,
+                upsert: None,
                 lockers: [None, None],
-            })
+            };
+            writer.prepare_upsert()?;
+            Ok(writer)
         }
     }
 
@@ -188,11 +202,19 @@ impl RemoteWriter {
                     [self.read_at, self.ctid].map(|it| (self.rel, item_pointer_get_both(it)));
                 self.writing.changed.borrow_mut().extend(places);
             }
+            if self.batch.is_some_and(|(kind, _)| kind != change) {
+                self.send_batch()?;
+            }
             let state = &mut *state;
             (*self.row).tts_tid = self.ctid;
             state.compose(self.row, self.row)?;
             if self.writing.is_pipelined {
-                return state.send_pipelined().map(|()| TM_Ok);
+                let (_, rows) = self.batch.get_or_insert((change, 0));
+                *rows += 1;
+                if *rows >= state.batch_size || state.composed() >= MAX_BATCH_BYTES {
+                    self.send_batch()?;
+                }
+                return Ok(TM_Ok);
             }
             let reply = state.execute(1)?;
             if reply.affected() == 0 {
@@ -210,8 +232,61 @@ impl RemoteWriter {
         }
     }
 
+    /// Inserts the slot's row, unless it conflicts with one in the statement's arbiters. For DO UPDATE that row is
+    /// locked, stored in the slot and made current.
+    ///
+    /// # Safety
+    /// The slot holds a row.
+    pub unsafe fn try_insert(&mut self) -> Result<bool, Error> {
+        let (state, existing) = self.upsert.as_mut().required("the clause ON CONFLICT")?;
+        // SAFETY: the state lives as long as the statement, and the slot has the relation's columns.
+        unsafe {
+            let state = &mut **state;
+            state.compose(self.row, null_mut())?;
+            let reply = state.execute(1)?;
+            if reply.affected() > 0 {
+                return state
+                    .returning
+                    .as_mut()
+                    .map_or(Ok(true), |it| it.store(&reply.rows, self.row));
+            }
+            if let Some(existing) = existing {
+                existing
+                    .run(&state.slot, self.row)?
+                    .then_some(())
+                    .required("the conflicting row")?;
+                self.begin_row((*self.row).tts_tid);
+                self.lock = Lock::Held;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Prepares ON CONFLICT, if the statement has it. This comes before the first write, since the node has to tell
+    /// the statement's rows from older ones, including those that have moved in.
+    fn prepare_upsert(&mut self) -> Result<(), Error> {
+        let Writing { node, estate, .. } = *self.writing;
+        // SAFETY: the node is running, and the relation is open as long as the statement's memory lives.
+        unsafe {
+            let Some(conflict) = conflict::via_parent(node, self.placement)? else { return Ok(()) };
+            let context = (*estate).es_query_cxt;
+            let existing =
+                conflict.is_resolved_here.then(|| Lookup::of_existing(self.relation, context));
+            self.upsert =
+                Some((self.create_state(RowChange::Insert, conflict)?, existing.transpose()?));
+        }
+        Ok(())
+    }
+
+    fn send_batch(&mut self) -> Result<(), Error> {
+        let Some((change, rows)) = self.batch.take() else { return Ok(()) };
+        // SAFETY: the state has composed the rows, and lives as long as the statement.
+        unsafe { (*self.states[change as usize]).send_pipelined(rows) }
+    }
+
     /// Waits for the replies to all changes.
     pub fn flush(&mut self) -> Result<(), Error> {
+        self.send_batch()?;
         // SAFETY: the states live as long as the statement, and only this writer uses them.
         self.states
             .iter()
@@ -254,6 +329,7 @@ impl RemoteWriter {
                 && (*self.writing.node).operation == CmdType::CMD_MERGE
                 || session::has_nested_writes(estate)
             {
+                self.send_batch()?;
                 let state = &mut *self.state(RowChange::Delete)?;
                 (*self.row).tts_tid = self.read_at;
                 state.compose(self.row, self.row)?;
@@ -296,11 +372,18 @@ impl RemoteWriter {
     }
 
     fn state(&mut self, change: RowChange) -> Result<*mut ModifyState, Error> {
-        let Writing { node, estate, ref assigned, returns_system_columns, .. } = *self.writing;
-        let state = &mut self.states[change as usize];
-        if !state.is_null() {
-            return Ok(*state);
+        if self.states[change as usize].is_null() {
+            self.states[change as usize] = self.create_state(change, Conflict::nothing(false))?;
         }
+        Ok(self.states[change as usize])
+    }
+
+    fn create_state(
+        &self,
+        change: RowChange,
+        conflict: Conflict,
+    ) -> Result<*mut ModifyState, Error> {
+        let Writing { node, estate, ref assigned, returns_system_columns, .. } = *self.writing;
         // SAFETY: the relation is open in the running statement, in whose memory the state is created.
         unsafe {
             let _context = ContextGuard::enter((*estate).es_query_cxt);
@@ -308,7 +391,7 @@ impl RemoteWriter {
                 change == RowChange::Insert
                     || change == RowChange::Update && assigned.contains(&column.name)
             });
-            *state = ModifyState::create(Shape {
+            let state = ModifyState::create(Shape {
                 operation: change.command(),
                 node: null_mut(),
                 private: ModifyPrivate {
@@ -320,8 +403,8 @@ impl RemoteWriter {
                         .collect(),
                     does_nothing_on_conflict: false,
                 },
-                conflict: Conflict::nothing(false),
-                estate: null_mut(),
+                conflict,
+                estate: if change == RowChange::Insert { estate } else { null_mut() },
                 relation: self.relation,
                 fires_triggers: false,
                 transition: null_mut(),
@@ -331,8 +414,8 @@ impl RemoteWriter {
                 context: (*estate).es_query_cxt,
                 buffered_for: None,
             })?;
-            (**state).write_via_parent(change == RowChange::MoveOut);
+            (*state).write_via_parent(change == RowChange::MoveOut);
+            Ok(state)
         }
-        Ok(*state)
     }
 }

@@ -21,7 +21,9 @@ use super::remote_triggers::Leaving;
 use super::returning::Returning;
 use super::source::Changed;
 use super::transition::Transition;
-use crate::deparse::{copy_statement, delete_statement, insert_statement, update_statement};
+use crate::deparse::{
+    batch_delete_statement, copy_statement, delete_statement, insert_statement, update_statement,
+};
 use crate::options;
 use crate::placement::{Placement, RemoteRelation};
 use crate::row_triggers::{ALL_FIRED, alias_of};
@@ -31,6 +33,8 @@ use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
 /// Rows of one INSERT unless an option says otherwise.
 const BATCH_SIZE: usize = 1000;
+/// Rows of one request in a write via the parent. A deletion may compare each row with every ctid of its batch.
+const BATCH_VIA_PARENT: usize = 100;
 /// The protocol's limit on the parameters of one statement.
 const MAX_PARAMETERS: usize = 65535;
 
@@ -87,7 +91,10 @@ pub struct ModifyState {
     pub sole_row_of: *mut pg_sys::EState,
     /// Whether rows are sent without waiting for the replies.
     pub is_pipelined: bool,
-    pub owed: Vec<Ticket>,
+    /// The requests whose replies are pending, each with its number of rows.
+    pub owed: Vec<(Ticket, usize)>,
+    /// What precedes the SQL, for the node to read.
+    comments: String,
     /// The rows changed so far; set only if a join may repeat rows.
     pub changed: Option<Changed>,
     pub one_row: Statement,
@@ -235,6 +242,7 @@ impl ModifyState {
                 one_row: Statement::prepared(Rc::new([])),
                 is_pipelined: false,
                 owed: Vec::new(),
+                comments: String::new(),
                 changed: None,
                 full_batch: None,
                 wire: Vec::new(),
@@ -262,7 +270,12 @@ impl ModifyState {
     pub fn write_via_parent(&mut self, moves_row: bool) {
         self.target.sql_name.extend([b" AS ", ALL_FIRED.to_bytes()].concat());
         let moves = if moves_row { MOVES_ROW } else { "" };
-        self.one_row.sql = [VIA_PARENT.as_bytes(), moves.as_bytes(), &self.sql(1)].concat().into();
+        self.comments = [VIA_PARENT, moves].concat();
+        self.one_row = self.statement(1, true);
+        self.batch_size = match self.operation {
+            CmdType::CMD_UPDATE => 1,
+            _ => self.batch_size.min(BATCH_VIA_PARENT),
+        };
     }
 
     /// The SQL for `rows` rows.
@@ -272,6 +285,7 @@ impl ModifyState {
             CmdType::CMD_UPDATE => {
                 update_statement(&self.target, &self.targets, !self.may_have_changed, returning)
             }
+            CmdType::CMD_DELETE if rows > 1 => batch_delete_statement(&self.target, rows),
             CmdType::CMD_DELETE => {
                 delete_statement(&self.target, !self.may_have_changed, returning)
             }
@@ -283,9 +297,9 @@ impl ModifyState {
         let clause = || self.conflict.parameters.iter();
         let ctid = || self.ctid.iter().map(|(_, w)| w);
         let row = || self.writers.iter().map(|(_, w)| w);
-        let all = || ctid().chain((0..rows).flat_map(|_| row()));
+        let all = || (0..rows).flat_map(|_| ctid().chain(row()));
         Statement {
-            sql: self.sql(rows).into(),
+            sql: [self.comments.as_bytes(), &self.sql(rows)].concat().into(),
             types: clause().map(|(t, _)| *t).chain(all().map(ParameterWriter::type_oid)).collect(),
             parameter_formats: clause()
                 .map(|(_, f)| f.code())

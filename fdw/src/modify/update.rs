@@ -118,7 +118,7 @@ pub unsafe fn change_one(
         }
         state.compose(slot, plan_slot)?;
         if state.is_pipelined {
-            state.send_pipelined()?;
+            state.send_pipelined(1)?;
             return Ok(Done::Row(slot));
         }
         let reply = state.execute(1)?;

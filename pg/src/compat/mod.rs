@@ -10,6 +10,7 @@ mod paths;
 mod permissions;
 mod processes;
 pub mod raw;
+mod speculative;
 mod trees;
 mod tuples;
 pub mod walreceiver;
@@ -43,6 +44,7 @@ pub use processes::{
     local_transaction_id, lock_once_more, process_number, relation_tag, renew_virtual_transaction,
     transaction_of,
 };
+pub use speculative::{Speculation, insert_speculatively};
 pub use trees::{
     acts_without_source, columns_of, inserts_unmatched, is_merge_action, is_without_source,
     may_be_null, merge_condition, merge_condition_place, mutate_expression, mutate_query,

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 
-use pg::{Report, compat};
+use pg::compat;
 use pgrx::prelude::*;
 use pgrx::{AnyElement, FromDatum};
 
@@ -43,12 +43,7 @@ fn is_first_change(xmin: AnyElement, cmin: AnyElement, beginning: i32) -> bool {
     // SAFETY: only this process's main thread writes the state that is read.
     let is_own = unsafe { pg_sys::TransactionIdIsCurrentTransactionId(xmin) };
     if is_own && cmin >= beginning as u32 {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_CARDINALITY_VIOLATION,
-            "ON CONFLICT DO UPDATE command cannot affect row a second time",
-        )
-        .hint("Ensure that no rows proposed for insertion within the same command have duplicate constrained values.")
-        .raise()
+        fdw::affected_twice().raise()
     }
     true
 }

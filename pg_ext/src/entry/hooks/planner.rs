@@ -192,7 +192,9 @@ unsafe fn prepare(
         let query = sequence::replace_identity_values(query)?;
         if !is_node_session() {
             let outer = unique::begin_planning(source);
-            unique::arbitrate_inserts(query)?;
+            unique::arbitrate_inserts(query, |part| {
+                Ok(via_parent::is_required_by(part)? && can_use_parent())
+            })?;
             unique::end_planning(outer);
         }
         Ok(query)
@@ -236,7 +238,6 @@ unsafe fn before(
         }
         replicated::record_planning(source.is_null() || source != pg_sys::debug_query_string);
         let merges = merge::is_into_sharded(query)?;
-        let can_use_parent = || serving::all_have(LogVersion(3));
         let needs_parent = via_parent::is_required(query, source)? && can_use_parent();
         let mut by_partition = std::ptr::null_mut();
         if needs_parent {
@@ -313,6 +314,11 @@ unsafe fn before(
         }
     }
     Ok(planning)
+}
+
+/// Whether all nodes understand the requests of a write via the parent.
+fn can_use_parent() -> bool {
+    serving::all_have(LogVersion(3))
 }
 
 /// Which partitions the sender of a statement thinks that this node has, if the statement is to be

@@ -53,6 +53,9 @@ impl ColocatedActions {
         old: *mut TupleTableSlot,
         new: *mut TupleTableSlot,
     ) -> Result<(), Report> {
+        if !are_keys_enforced() {
+            return Ok(());
+        }
         let event = if new.is_null() { Event::Delete } else { Event::Update };
         let mut changes = Vec::new();
         // SAFETY: the table is open.
@@ -67,7 +70,7 @@ impl ColocatedActions {
                 changes.push((key.clone(), (values, new)));
             }
         }
-        if !changes.is_empty() && are_keys_enforced() {
+        if !changes.is_empty() {
             self.add(rel, event, changes);
         }
         Ok(())

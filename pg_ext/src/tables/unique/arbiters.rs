@@ -27,11 +27,15 @@ use super::key::{Key, function, keys_of};
 use super::lookup::is_for_client;
 use super::proposed::{bases_of, conditions, is_not_null};
 
-/// Rewrites the INSERTs of a statement whose arbiters are keys without the distribution columns.
+/// Rewrites the INSERTs of a statement whose arbiters are keys without the distribution columns. One that
+/// `is_via_parent` arbitrates while it runs.
 ///
 /// # Safety
 /// A query that the planner is about to be given.
-pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
+pub unsafe fn arbitrate_inserts(
+    query: *mut Query,
+    is_via_parent: impl Fn(*mut Query) -> Result<bool, Report>,
+) -> Result<(), Report> {
     // SAFETY: `query` belongs to the planner; only the top level and its CTEs can write.
     unsafe {
         let ctes = cells::<pg_sys::CommonTableExpr>((*query).cteList);
@@ -47,30 +51,54 @@ pub unsafe fn arbitrate_inserts(query: *mut Query) -> Result<(), Report> {
         let target = |it: &*mut Query| (*entry_at((**it).rtable, (**it).resultRelation)).relid;
         let changed: Vec<_> = changing.map(target).collect();
         let upserted: Vec<_> = upserting.map(target).collect();
-        parts.into_iter().try_for_each(|part| arbitrate_insert(part, &changed, &upserted))
+        for part in parts {
+            let keys = arbiters(part)?;
+            let Some(first) = keys.first() else { continue };
+            if changed.contains(&first.rel) {
+                return Err(refused(
+                    first,
+                    "Another part of the statement updates or deletes rows of the table.",
+                ));
+            }
+            if !is_via_parent(part)? {
+                arbitrate_insert(part, &keys, &upserted)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether an INSERT cannot arbitrate in its source: its keys are known only after triggers and generated columns, or
+/// DO UPDATE reads the distribution columns that were proposed.
+///
+/// # Safety
+/// `query` is valid and about to be planned.
+pub unsafe fn needs_finished_rows(query: *mut Query) -> Result<bool, Report> {
+    // SAFETY: a query with arbiters is an INSERT with ON CONFLICT, which has locked its table.
+    unsafe {
+        let keys = arbiters(query)?;
+        let Some(first) = keys.first() else { return Ok(false) };
+        let table = PgRelation::open(first.rel);
+        Ok(obstacle(query, &table, &keys).is_some()
+            || action_of(query, &table, first, &[]) == Action::UpdateInPlace)
     }
 }
 
-/// `changed` are the tables whose rows other parts of the statement update or delete, `upserted` those with DO UPDATE.
+/// `upserted` are the tables for which the statement has DO UPDATE.
 ///
-/// SAFETY: `query` is the top level or a CTE of a query that is about to be planned.
+/// SAFETY: `query` is an INSERT that is about to be planned, and has one or more `keys` as arbiters.
 unsafe fn arbitrate_insert(
     query: *mut Query,
-    changed: &[Oid],
+    keys: &[Rc<Key>],
     upserted: &[Oid],
 ) -> Result<(), Report> {
     // SAFETY: `query` is a valid query tree; the statement has locked its table.
     unsafe {
-        if (*query).onConflict.is_null() {
-            return Ok(());
-        }
-        let target = entry_at((*query).rtable, (*query).resultRelation);
-        let is_parent = (*target).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
-            && !pg_sys::get_rel_relispartition((*target).relid);
-        let keys = if is_parent { arbiters(query, keys_of((*target).relid)?) } else { Vec::new() };
-        let Some(first) = keys.first() else { return Ok(()) };
+        let (target, first) = (entry_at((*query).rtable, (*query).resultRelation), &keys[0]);
         let table = PgRelation::open(first.rel);
-        check(query, &table, &keys, changed)?;
+        if let Some(why) = obstacle(query, &table, keys) {
+            return Err(refused(first, why));
+        }
         let numbers = [first.rel.to_u32(), action_of(query, &table, first, upserted) as u32];
         let numbers = numbers.into_iter().chain(keys.iter().map(|key| key.index.to_u32()));
         let constant = |it: u32| number_const(pg_sys::OIDOID, it);
@@ -108,16 +136,23 @@ fn field_of(row: *mut Node, column: &pg_sys::FormData_pg_attribute) -> *mut Node
 
 /// The keys that the ON CONFLICT clause uses as arbiters.
 ///
-/// SAFETY: an INSERT with ON CONFLICT.
-unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
+/// SAFETY: `query` is valid.
+unsafe fn arbiters(query: *mut Query) -> Result<Vec<Rc<Key>>, Report> {
     // SAFETY: `query` is a valid query tree; the clause is copied, and gets the form in which the planner looks at it.
     unsafe {
         let clause = (*query).onConflict;
+        if clause.is_null() {
+            return Ok(Vec::new());
+        }
+        let target = entry_at((*query).rtable, (*query).resultRelation);
+        let is_parent = (*target).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
+            && !pg_sys::get_rel_relispartition((*target).relid);
+        let mut keys = if is_parent { keys_of((*target).relid)? } else { Vec::new() };
         // PostgreSQL refuses deferrable keys as arbiters.
         keys.retain(|key| key.deferral.is_none());
         if keys.is_empty() || (*clause).arbiterElems.is_null() && (*clause).constraint == InvalidOid
         {
-            return keys;
+            return Ok(keys);
         }
         let clause = &mut *pg_sys::copyObjectImpl(clause.cast()).cast::<pg_sys::OnConflictExpr>();
         clause.arbiterElems =
@@ -129,21 +164,20 @@ unsafe fn arbiters(query: *mut Query, mut keys: Vec<Rc<Key>>) -> Vec<Rc<Key>> {
         let mut root = pg_sys::PlannerInfo { parse: &raw mut parse, ..Default::default() };
         let named: Vec<Oid> = oids(pg_sys::infer_arbiter_indexes(&raw mut root));
         keys.retain(|key| named.contains(&key.index));
-        keys
+        Ok(keys)
     }
 }
 
-/// Refuses a statement in which the values of the keys are not known before the row is in a partition.
+/// Why the values of the keys cannot be computed in the statement's source.
 ///
 /// SAFETY: an INSERT into the table.
-unsafe fn check(
+unsafe fn obstacle(
     query: *mut Query,
     table: &PgRelation,
     keys: &[Rc<Key>],
-    changed: &[Oid],
-) -> Result<(), Report> {
+) -> Option<&'static str> {
     // SAFETY: `query` is a valid query tree; the parser puts references to the range table into an INSERT's FROM.
-    let why = unsafe {
+    unsafe {
         let columns = attributes(table.rd_att);
         let is_generated = |key: &Rc<Key>| {
             let is_read =
@@ -160,23 +194,22 @@ unsafe fn check(
             _ => false,
         };
         if table.trigdesc.as_ref().is_some_and(|triggers| triggers.trig_insert_before_row) {
-            "A trigger BEFORE INSERT may change the key."
+            Some("A trigger BEFORE INSERT may change the key.")
         } else if keys.iter().any(is_generated) {
-            "The key may depend on a generated column."
-        } else if changed.contains(&table.oid()) {
-            "Another part of the statement updates or deletes rows of the table."
-        } else if !is_as_written {
-            "The statement is the action of a rule."
+            Some("The key may depend on a generated column.")
         } else {
-            return Ok(());
+            (!is_as_written).then_some("The statement is the action of a rule.")
         }
-    };
-    Err(Report::not_supported(format!(
+    }
+}
+
+fn refused(key: &Key, why: &str) -> Report {
+    Report::not_supported(format!(
         "ON CONFLICT cannot use \"{}\", which lacks the distribution columns",
-        keys[0].name()
+        key.name()
     ))
     .detail(why)
-    .hint("Name a key that has the distribution columns."))
+    .hint("Name a key that has the distribution columns.")
 }
 
 /// SAFETY: an INSERT with ON CONFLICT into the key's table.
@@ -223,7 +256,7 @@ unsafe fn proposed_row(query: *mut Query, table: &PgRelation) -> *mut pg_sys::Ro
 /// Puts a subquery that computes `value` for each row into the place of the statement's source. Returns that
 /// place in the range table.
 ///
-/// SAFETY: an INSERT that [`check`] has passed, and an expression over its source.
+/// SAFETY: an INSERT without an [`obstacle`], and an expression over its source.
 unsafe fn wrap_source(query: *mut Query, value: *mut pg_sys::Expr) -> i32 {
     // SAFETY: `query` is a valid query tree; guarded calls that make nodes.
     unsafe {

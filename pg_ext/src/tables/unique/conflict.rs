@@ -9,11 +9,12 @@ use std::time::Instant;
 
 use cluster::identifier::quote_identifier;
 use pg::guc::with_settings;
+use pg::lists::oids;
 use pg::relation::{owner_of, qualified_name};
 use pg::rows::Required;
 use pg::wait::{WaitEvent, pause};
 use pg::{Report, session, syscache};
-use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid};
+use pgrx::pg_sys::{Datum, FunctionCallInfo, Oid, TupleTableSlot};
 use pgrx::prelude::*;
 
 use super::entry::{Entry, Value, check_portable, entry_of, row_of};
@@ -64,20 +65,73 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
     claims::begin(statement);
     let oid = |argument: &pg_sys::NullableDatum| Oid::from(argument.value.value() as u32);
     let arbiters: Vec<_> = arbiters.iter().map(oid).collect();
-    // A rival may be a row of a statement whose trigger runs this one.
-    flush::flush_keys(&arbiters)?;
     let action = [Action::Nothing, Action::Update, Action::UpdateInPlace, Action::NothingInside]
         [action.value.value()];
     // SAFETY: the statement has locked the table, of whose row type the first argument is.
-    let (table, mut row) = unsafe { (pgrx::PgRelation::open(oid(rel)), row_of(proposed.value)) };
-    for key in keys_of(oid(rel))?.iter().filter(|key| arbiters.contains(&key.index)) {
+    unsafe { place(proposed.value, oid(rel), action, &arbiters) }
+}
+
+/// Arbitrates for an INSERT via the parent. Returns the row to offer to its partition: `proposed`, or one in `spare` that
+/// meets the rival. `None` if the row is to be left out.
+///
+/// # Safety
+/// `node` is a running INSERT with ON CONFLICT. Both slots have its table's columns, and `proposed` is filled.
+#[allow(unsafe_code)]
+pub unsafe fn arbitrate_row(
+    node: *mut pg_sys::ModifyTableState,
+    proposed: *mut TupleTableSlot,
+    spare: *mut TupleTableSlot,
+) -> Result<Option<*mut TupleTableSlot>, Report> {
+    // SAFETY: the plan of `node` is a ModifyTable, which has locked its table.
+    unsafe {
+        let plan = &*(*node).ps.plan.cast::<pg_sys::ModifyTable>();
+        let (rel, named) =
+            ((*(*(*node).resultRelInfo).ri_RelationDesc).rd_id, oids(plan.arbiterIndexes));
+        let keys =
+            keys_of(rel)?.into_iter().filter(|key| key.deferral.is_none()).map(|key| key.index);
+        let arbiters = Vec::from_iter(keys.filter(|it| named.is_empty() || named.contains(it)));
+        if arbiters.is_empty() {
+            return Ok(Some(proposed));
+        }
+        claims::begin((*(*node).ps.state).es_query_cxt);
+        let action = match plan.onConflictAction {
+            pg_sys::OnConflictAction::ONCONFLICT_UPDATE => Action::Update,
+            _ => Action::NothingInside,
+        };
+        let row = pg_sys::ExecFetchSlotHeapTupleDatum(proposed);
+        Ok(match place(row, rel, action, &arbiters)? {
+            placed if placed.is_null() => None,
+            placed if placed == row => Some(proposed),
+            placed => {
+                pg_sys::ExecStoreHeapTupleDatum(placed, spare);
+                Some(spare)
+            }
+        })
+    }
+}
+
+/// Claims a row's entries. Returns the row, one with the distribution columns of its rival, or null to leave it out.
+///
+/// SAFETY: `proposed` is of the row type of the locked table `rel`.
+#[allow(unsafe_code)]
+unsafe fn place(
+    proposed: Datum,
+    rel: Oid,
+    action: Action,
+    arbiters: &[Oid],
+) -> Result<Datum, Report> {
+    // A rival may be a row of a statement whose trigger runs this one.
+    flush::flush_keys(arbiters)?;
+    // SAFETY: the table is locked, and the value is a row.
+    let (table, mut row) = unsafe { (pgrx::PgRelation::open(rel), row_of(proposed)) };
+    for key in keys_of(rel)?.iter().filter(|key| arbiters.contains(&key.index)) {
         // SAFETY: a row of the table.
         let Some(entry) = (unsafe { entry_of(key, table.rd_att, &raw mut row) }) else { continue };
         check_portable(key, &entry)?;
         let Some(rival) = claim(key, &entry, action)? else { continue };
         return match action {
             Action::Nothing | Action::NothingInside => Ok(Datum::null()),
-            _ if rival[key.width..] == entry[key.width..] => Ok(proposed.value),
+            _ if rival[key.width..] == entry[key.width..] => Ok(proposed),
             Action::UpdateInPlace => Err(is_elsewhere(key)),
             // SAFETY: `row` and `moved` are rows of the open table.
             Action::Update => unsafe {
@@ -89,7 +143,7 @@ unsafe fn arbitrate(call: FunctionCallInfo) -> Result<Datum, Report> {
             },
         };
     }
-    Ok(proposed.value)
+    Ok(proposed)
 }
 
 /// Writes an entry, or returns the one that conflicts with it.

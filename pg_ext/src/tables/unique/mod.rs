@@ -25,9 +25,10 @@ mod queries;
 mod statements;
 mod trigger;
 
-pub use arbiters::arbitrate_inserts;
+pub use arbiters::{arbitrate_inserts, needs_finished_rows};
 pub use changes::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use claims::is_arbitrating;
+pub use conflict::arbitrate_row;
 pub use create::{
     computes_key_from, drop_keys, enforce_new_keys, has_keys, leave_out_triggers, rebuild,
     rebuild_after_truncate, tables_of_keys,

@@ -18,7 +18,8 @@ use pgrx::pg_sys::{
     Relation, RelationData, Snapshot, TM_FailureData, TM_Result, TupleTableSlot,
 };
 
-use super::target::Target;
+use super::arbiter::{self, Arbiter};
+use super::target::{Target, conflict_action};
 
 /// What replaces parts of the ModifyTable node while that runs.
 #[repr(C)]
@@ -32,6 +33,9 @@ struct StandIn {
     /// The ModifyTable node's own function.
     modify: pg_sys::ExecProcNodeMtd,
     target: Target,
+    /// The index for ON CONFLICT, and its predicate.
+    arbiter: Option<Arbiter>,
+    has_conflict: pg_sys::ExprState,
 }
 
 /// Has a ModifyTable node store its rows through `target`, and returns where that lives from now on.
@@ -56,13 +60,35 @@ pub unsafe fn install(node: *mut ModifyTableState, target: Target) -> *mut Targe
                 tuple_insert: Some(insert),
                 tuple_update: Some(update),
                 tuple_delete: Some(delete),
-                ..Default::default()
+                ..arbiter::table_methods()
             },
             source: PlanState { ExecProcNode: Some(next_row), chgParam: null_mut(), ..*subplan },
             subplan,
             modify: (*node).ps.ExecProcNodeReal.replace(run),
             target,
+            arbiter: None,
+            has_conflict: pg_sys::ExprState {
+                evalfunc: Some(has_conflict),
+                flags: pg_sys::EEO_FLAG_IS_QUAL as u8,
+                ..Default::default()
+            },
         });
+        if conflict_action(node) != pg_sys::OnConflictAction::ONCONFLICT_NONE {
+            (*stand_in).arbiter = Some(Arbiter::new(&raw mut (*stand_in).has_conflict));
+        }
+        if let Some(update) = (*info).ri_onConflict.as_mut() {
+            // The slots of a partitioned table have no system columns.
+            let table = (*info).ri_RelationDesc;
+            let slot = |()| {
+                pg_sys::ExecInitExtraTupleSlot(
+                    (*node).ps.state,
+                    (*table).rd_att,
+                    slot_callbacks(table),
+                )
+            };
+            [update.oc_Existing, update.oc_ProjSlot] = [(); 2].map(slot);
+            (*update.oc_ProjInfo).pi_state.resultslot = update.oc_ProjSlot;
+        }
         (*stand_in).relation.rd_tableam = &raw const (*stand_in).methods;
         (*info).ri_FdwState = stand_in.cast();
         &raw mut (*stand_in).target
@@ -96,7 +122,11 @@ unsafe extern "C-unwind" fn run(node: *mut PlanState) -> *mut TupleTableSlot {
         let stand_in: *mut StandIn = (*info).ri_FdwState.cast();
         let table = replace(&mut (*info).ri_RelationDesc, stand_in.cast());
         (*node).lefttree = &raw mut (*stand_in).source;
+        if let Some(arbiter) = &mut (*stand_in).arbiter {
+            arbiter.attach(&mut *info);
+        }
         let row = (*stand_in).modify.map_or(null_mut(), |modify| modify(node));
+        (*info).ri_NumIndices = 0;
         ((*info).ri_RelationDesc, (*node).lefttree) = (table, (*stand_in).subplan);
         row
     }
@@ -107,6 +137,7 @@ unsafe extern "C-unwind" fn next_row(source: *mut PlanState) -> *mut TupleTableS
     unsafe {
         let stand_in: *mut StandIn = source.byte_sub(offset_of!(StandIn, source)).cast();
         (*stand_in).relation.rd_id = (*stand_in).target.table();
+        (*stand_in).arbiter.iter().for_each(|it| it.set_used(true));
         let subplan = (*stand_in).subplan;
         if !(*subplan).chgParam.is_null() {
             raw::ExecReScan(subplan);
@@ -117,6 +148,23 @@ unsafe extern "C-unwind" fn next_row(source: *mut PlanState) -> *mut TupleTableS
             with_target(stand_in.cast(), |target| target.begin_row(row));
         }
         row
+    }
+}
+
+/// The arbiter's predicate: inserts the row, or finds a conflict.
+unsafe extern "C-unwind" fn has_conflict(
+    predicate: *mut pg_sys::ExprState,
+    context: *mut pg_sys::ExprContext,
+    is_null: *mut bool,
+) -> pg_sys::Datum {
+    // SAFETY: only the `has_conflict` of a stand-in has this function, and the scan tuple is the proposed row.
+    unsafe {
+        let stand_in: *mut StandIn = predicate.byte_sub(offset_of!(StandIn, has_conflict)).cast();
+        let is_inserted =
+            with_target(stand_in.cast(), |target| target.try_insert((*context).ecxt_scantuple));
+        (*stand_in).arbiter.iter().for_each(|it| it.set_used(!is_inserted));
+        *is_null = false;
+        (!is_inserted).into()
     }
 }
 

@@ -1,14 +1,17 @@
 //! Stores rows in a local partition without the table's triggers, as a node does for another one's `RemoteWriter`.
 #![allow(unsafe_code)]
 
+use std::iter::successors;
 use std::ptr::null_mut;
 
-use fdw::{FiredBySender, RowChange};
-use pg::{Report, compat, executor};
+use fdw::{FiredBySender, RowChange, Writing};
+use pg::compat::Speculation;
+use pg::lists::oids;
+use pg::{Report, compat, executor, syscache, transaction};
 use pgrx::pg_sys::TM_Result::TM_Ok;
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{
-    self, EState, ItemPointerData, LockTupleMode, Relation, ResultRelInfo, TM_FailureData,
+    self, EState, ItemPointerData, LockTupleMode, Oid, Relation, ResultRelInfo, TM_FailureData,
     TM_Result, TupleTableSlot,
 };
 
@@ -27,20 +30,24 @@ pub struct LocalWriter {
     /// Receives the rows that are read, and holds those that are to be written.
     row: *mut TupleTableSlot,
     ctid: ItemPointerData,
+    /// The partition's indexes that belong to the arbiters of ON CONFLICT.
+    arbiters: *mut pg_sys::List,
 }
 
 impl LocalWriter {
     /// # Safety
     /// `relation` is a plain table and `row` a slot for it. They and the current memory context live as long as the
-    /// statement that `estate` runs, and the writer does not live longer.
+    /// statement that is `writing`, and the writer does not live longer.
     pub unsafe fn new(
-        estate: *mut EState,
+        writing: &Writing,
         relation: Relation,
         row: *mut TupleTableSlot,
     ) -> LocalWriter {
         // SAFETY: each result relation has its own copy of the triggers. The executor closes the indexes of those that
         // it lists.
         unsafe {
+            let (estate, plan) =
+                (writing.estate, &*(*writing.node).ps.plan.cast::<pg_sys::ModifyTable>());
             let [info, for_moves] = [(); 2].map(|()| {
                 let info = executor::result_relation(estate, relation, 0);
                 for trigger in executor::triggers_of(info) {
@@ -54,10 +61,30 @@ impl LocalWriter {
                 info
             });
             built_in::prepare_for_moves(for_moves);
-            pg_sys::ExecOpenIndices(info, false);
+            pg_sys::ExecOpenIndices(
+                info,
+                plan.onConflictAction != pg_sys::OnConflictAction::ONCONFLICT_NONE,
+            );
+            let parent = |index: &Oid| {
+                syscache::is_partition(*index).then(|| compat::partition_parent(*index))
+            };
+            let arbiters = (oids(pg_sys::RelationGetIndexList(relation)).into_iter())
+                .filter(|index| {
+                    successors(Some(*index), parent)
+                        .any(|it| pg_sys::list_member_oid(plan.arbiterIndexes, it))
+                })
+                .fold(null_mut(), |list, index| pg_sys::lappend_oid(list, index));
             (*estate).es_opened_result_relations =
                 pg_sys::lappend((*estate).es_opened_result_relations, info.cast());
-            LocalWriter { estate, relation, info, for_moves, row, ctid: ItemPointerData::default() }
+            LocalWriter {
+                estate,
+                relation,
+                info,
+                for_moves,
+                row,
+                ctid: ItemPointerData::default(),
+                arbiters,
+            }
         }
     }
 
@@ -69,6 +96,37 @@ impl LocalWriter {
             true => Ok(()),
             false => Err(Report::internal("could not fetch the row that is to be changed")),
         }
+    }
+
+    /// Inserts the slot's row, unless it conflicts with one in the statement's arbiters. That row then becomes current.
+    ///
+    /// # Safety
+    /// The statement has ON CONFLICT, and the slot holds a row.
+    pub unsafe fn try_insert(&mut self) -> Result<bool, Report> {
+        let LocalWriter { estate, relation, info, row, arbiters, .. } = *self;
+        // SAFETY: the indexes are open for speculation, and every table access method can test a snapshot.
+        unsafe {
+            match compat::insert_speculatively(estate, info, row, arbiters) {
+                Speculation::Inserted(indexes) => {
+                    pg_sys::ExecARInsertTriggers(estate, info, row, indexes, null_mut());
+                    return Ok(true);
+                }
+                Speculation::Conflict(ctid) => self.begin_row(ctid)?,
+            }
+            let is_visible = (*(*relation).rd_tableam).tuple_satisfies_snapshot.unwrap_unchecked();
+            let header = (*pg_sys::ExecFetchSlotHeapTuple(row, false, null_mut())).t_data;
+            if transaction::isolation() >= pg_sys::XACT_REPEATABLE_READ
+                && !pg_guard_ffi_boundary(|| is_visible(relation, row, (*estate).es_snapshot))
+                && !pg_sys::TransactionIdIsCurrentTransactionId((*header).t_choice.t_heap.t_xmin)
+            {
+                let code = pgrx::PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE;
+                return Err(Report::new(
+                    code,
+                    "could not serialize access due to concurrent update",
+                ));
+            }
+        }
+        Ok(false)
     }
 
     /// Locks the current row by `table_tuple_lock()`.

@@ -51,7 +51,7 @@ impl Partition {
                     pg_sys::RELKIND_FOREIGN_TABLE => {
                         Writer::Remote(Box::new(RemoteWriter::new(writing, relation, row)?))
                     }
-                    _ => Writer::Local(LocalWriter::new(estate, relation, row)),
+                    _ => Writer::Local(LocalWriter::new(&writing, relation, row)),
                 },
                 from_parent: compat::full_attribute_map((*parent).rd_att, (*relation).rd_att),
                 to_parent: compat::full_attribute_map((*relation).rd_att, (*parent).rd_att),
@@ -137,6 +137,32 @@ impl Partition {
                 self.copy_system_columns(row);
             }
             Ok(result)
+        }
+    }
+
+    /// Inserts a row, unless it conflicts with one in the statement's arbiters. For DO UPDATE that row becomes current
+    /// and is stored in `old`.
+    ///
+    /// # Safety
+    /// `new` holds a row of the table. `old` has the same columns, or is `None` for DO NOTHING.
+    pub unsafe fn try_insert(
+        &mut self,
+        new: *mut TupleTableSlot,
+        old: Option<*mut TupleTableSlot>,
+    ) -> Result<bool, Error> {
+        // SAFETY: the map is for these two layouts, and after a conflict `self.row` has the row for DO UPDATE.
+        unsafe {
+            pg_sys::execute_attr_map_slot(self.from_parent, new, self.row);
+            let is_inserted = match &mut self.writer {
+                Writer::Local(local) => local.try_insert()?,
+                Writer::Remote(remote) => remote.try_insert()?,
+            };
+            if is_inserted {
+                self.copy_system_columns(new);
+            } else if let Some(old) = old {
+                self.copy_to_parent(old);
+            }
+            Ok(is_inserted)
         }
     }
 

@@ -2,14 +2,17 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char};
+use std::ptr::null_mut;
 
 use cluster::sharding::VIA_PARENT;
 use pg::lists::{cells, entry_at};
 use pg::{Report, compat, syscache};
+use pgrx::pg_sys::OnConflictAction::ONCONFLICT_UPDATE;
 use pgrx::pg_sys::{self, CmdType, List, Query, TargetEntry};
 
 use crate::catalog::distribution_key::key_columns;
 use crate::catalog::registry;
+use crate::tables::unique;
 
 /// The junk column that marks a write via the parent. It holds the old row, or nothing of use for an INSERT.
 pub const OLD_ROW: &CStr = c"shardman_old_row";
@@ -24,7 +27,7 @@ pub unsafe fn is_required(query: *mut Query, source: *const c_char) -> Result<bo
         for part in sharded_writes(query)? {
             let is_action = !source.is_null()
                 && CStr::from_ptr(source).to_bytes().starts_with(VIA_PARENT.as_bytes());
-            if is_action || may_change_key(part)? {
+            if is_action || is_required_by(part)? {
                 return Ok(true);
             }
         }
@@ -42,7 +45,7 @@ pub unsafe fn mark(query: *mut Query) -> Result<(), Report> {
     unsafe {
         for part in sharded_writes(query)? {
             let value = match (*part).commandType {
-                CmdType::CMD_INSERT if !may_change_key(part)? => continue,
+                CmdType::CMD_INSERT if !is_required_by(part)? => continue,
                 CmdType::CMD_INSERT => pg_sys::makeBoolConst(false, true).cast(),
                 _ => {
                     let index = (*part).resultRelation;
@@ -119,27 +122,48 @@ unsafe fn sharded_writes(query: *mut Query) -> Result<Vec<*mut Query>, Report> {
     Ok(found)
 }
 
-/// Whether an UPDATE, or a BEFORE trigger of any write without ON CONFLICT, assigns to a distribution column.
+/// Whether one part of a statement, or a BEFORE trigger of it, may give a row other distribution columns.
 ///
-/// SAFETY: `part` is a valid query that writes a table.
-unsafe fn may_change_key(part: *mut Query) -> Result<bool, Report> {
+/// # Safety
+/// `part` is a valid query that writes a table.
+pub unsafe fn is_required_by(part: *mut Query) -> Result<bool, Report> {
     // SAFETY: the parser has locked the result relation.
     unsafe {
         let rel = (*entry_at((*part).rtable, (*part).resultRelation)).relid;
-        let commands: Vec<_> = match (*part).commandType {
-            _ if !(*part).onConflict.is_null() => return Ok(false),
-            CmdType::CMD_MERGE => cells::<pg_sys::MergeAction>((*part).mergeActionList)
-                .map(|it| (*it).commandType)
-                .collect(),
-            command => vec![command],
+        let upsert = (*part).onConflict.as_ref().filter(|it| it.action == ONCONFLICT_UPDATE);
+        let (commands, assignments) = match ((*part).commandType, upsert) {
+            (CmdType::CMD_DELETE, _) => return Ok(false),
+            (CmdType::CMD_MERGE, _) => {
+                let actions = cells::<pg_sys::MergeAction>((*part).mergeActionList);
+                (actions.map(|it| (*it).commandType).collect(), null_mut())
+            }
+            (CmdType::CMD_UPDATE, _) => (vec![CmdType::CMD_UPDATE], (*part).targetList),
+            (command, Some(clause)) => (vec![command, CmdType::CMD_UPDATE], clause.onConflictSet),
+            (command, None) => (vec![command], null_mut()),
         };
         let key = registry()?.table_of(rel).map(key_columns).transpose()?.unwrap_or_default();
         let is_assigned = |name: &String| {
             let number = syscache::column_number(rel, name);
-            cells::<TargetEntry>((*part).targetList)
-                .any(|it| !(*it).resjunk && (*it).resno == number)
+            // Many programs have DO UPDATE assign all columns from EXCLUDED, whose key equals the row's.
+            cells::<TargetEntry>(assignments).any(|it| {
+                !(*it).resjunk
+                    && (*it).resno == number
+                    && !(upsert.is_some() && is_column((*it).expr.cast(), number))
+            })
         };
-        Ok((*part).commandType == CmdType::CMD_UPDATE && key.iter().any(is_assigned)
-            || fdw::triggers_assign(rel, &commands, &key))
+        Ok(key.iter().any(is_assigned)
+            || fdw::triggers_assign(rel, &commands, &key)
+            || unique::needs_finished_rows(part)?)
+    }
+}
+
+/// Whether an expression is the column with this number.
+///
+/// SAFETY: `value` is a valid expression.
+unsafe fn is_column(value: *mut pg_sys::Node, number: i16) -> bool {
+    // SAFETY: the cast follows the tag.
+    unsafe {
+        pgrx::is_a(value, pg_sys::NodeTag::T_Var)
+            && (*value.cast::<pg_sys::Var>()).varattno == number
     }
 }

@@ -12,7 +12,9 @@ use pg::executor::{self, copy_row};
 use pg::lists::cells;
 use pg::memory::{ContextGuard, tuple_context};
 use pg::routing::Routing;
+use pg::rows::Required;
 use pg::{Error, compat};
+use pgrx::pg_sys::OnConflictAction::{ONCONFLICT_NONE, ONCONFLICT_UPDATE};
 use pgrx::pg_sys::TM_Result::TM_Ok;
 use pgrx::pg_sys::{
     self, EState, LockTupleMode, ModifyTableState, Oid, Relation, TM_FailureData, TM_Result,
@@ -23,6 +25,7 @@ use super::after_triggers::AfterTriggers;
 use super::partition::Partition;
 use super::plan::OLD_ROW;
 use crate::tables::references::ColocatedActions;
+use crate::tables::unique;
 
 /// The client's or function's statement, at whose end the actions and AFTER triggers of its own actions run, too.
 pub struct Outermost {
@@ -141,6 +144,10 @@ impl Target {
         unsafe {
             let partition = self.partition((*old).tts_tableOid)?;
             let result = partition.lock(mode, flags, failure, old)?;
+            // Only ON CONFLICT finds a row that its own statement has written.
+            if result == TM_Result::TM_Invisible {
+                return Err(fdw::affected_twice().into());
+            }
             if result == TM_Ok && (*failure).traversed {
                 let parent = (*(*node).resultRelInfo).ri_RangeTableIndex;
                 offer_for_recheck(node, parent, partition.row);
@@ -162,6 +169,30 @@ impl Target {
                 null_mut(),
             )?;
             self.record(null_mut(), new)
+        }
+    }
+
+    /// Inserts a row, unless it conflicts with one in the statement's arbiters. For DO UPDATE that row becomes current.
+    ///
+    /// # Safety
+    /// The statement has ON CONFLICT, and `new` holds a row of the table.
+    pub unsafe fn try_insert(&mut self, new: *mut TupleTableSlot) -> Result<bool, Error> {
+        // SAFETY: the node is running, and `old` is free until a conflict is found.
+        unsafe {
+            // The executor fetches the conflicting row for DO NOTHING, too, without reading it.
+            let old = pg_sys::ExecStoreAllNullTuple(self.old);
+            let Some(probe) = unique::arbitrate_row(self.writing.node, new, old)? else {
+                return Ok(false);
+            };
+            let existing = (conflict_action(self.writing.node) == ONCONFLICT_UPDATE).then_some(old);
+            let is_inserted = self
+                .partition(self.routing.oid_of_partition(probe))?
+                .try_insert(probe, existing)?;
+            if is_inserted {
+                (probe == new).then_some(()).required("the row that a unique key has locked")?;
+                self.record(null_mut(), new)?;
+            }
+            Ok(is_inserted)
         }
     }
 
@@ -189,6 +220,11 @@ impl Target {
                 }
             };
             if result == TM_Ok {
+                if from != to && conflict_action(self.writing.node) == ONCONFLICT_UPDATE {
+                    // Applications tell an updated row from an inserted one by the lock that `xmax` shows.
+                    let header = (*pg_sys::ExecFetchSlotHeapTuple(new, true, null_mut())).t_data;
+                    (*header).t_choice.t_heap.t_xmax = pg_sys::GetCurrentTransactionId();
+                }
                 self.record(self.old, new)?;
             }
             Ok(result)
@@ -256,6 +292,15 @@ impl Target {
     }
 }
 
+/// What a write does ON CONFLICT.
+///
+/// # Safety
+/// `node` has been initialised.
+pub unsafe fn conflict_action(node: *const ModifyTableState) -> pg_sys::OnConflictAction::Type {
+    // SAFETY: the plan of such a node is a ModifyTable.
+    unsafe { (*(*node).ps.plan.cast::<pg_sys::ModifyTable>()).onConflictAction }
+}
+
 /// Works out what the partitions have to know about a write.
 ///
 /// SAFETY: `node` has been initialised with the parent as its only result relation.
@@ -289,7 +334,9 @@ unsafe fn describe(node: *mut ModifyTableState, changed: Rc<ChangedRows>) -> Wri
             assigned: assigned.map(|it| it.name).collect(),
             lock_mode: pg_sys::ExecUpdateLockMode(estate, info),
             returns_system_columns,
-            is_pipelined: !returns_system_columns && !may_run_other_writes,
+            is_pipelined: !returns_system_columns
+                && !may_run_other_writes
+                && conflict_action(node) == ONCONFLICT_NONE,
         }
     }
 }
