@@ -61,8 +61,7 @@ pub unsafe fn before_utility(
         if needs_no_catalogue {
             return Ok(step);
         }
-        key_type::check((*pstmt).utilityStmt)?;
-        keyless::around(pstmt, context, step)
+        key_type::around((*pstmt).utilityStmt, keyless::around(pstmt, context, step)?)
     }
 }
 

@@ -1,4 +1,6 @@
-//! ALTER COLUMN TYPE of a distribution column, which is allowed if every row keeps its hash.
+//! ALTER COLUMN TYPE of a distribution column.
+//!
+//! The rows are converted where they are. Unless each keeps its hash, the same transaction then rebuilds the table.
 #![allow(unsafe_code)]
 
 use pg::compat::owns_relation;
@@ -6,12 +8,18 @@ use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::strings::text_of;
 use pg::{Report, syscache};
+use pgrx::pg_sys::AlterTableType::{
+    AT_AddColumn, AT_AddConstraint, AT_AlterColumnType, AT_ValidateConstraint,
+};
 use pgrx::pg_sys::{self, AlterTableCmd, Node, NodeTag, Oid};
 
 use super::computed_values::analyse_using;
 use crate::catalog::distribution_key::key_columns;
-use crate::catalog::key_types::hashed_as;
-use crate::catalog::registry;
+use crate::catalog::key_types::{check_key_type, hashed_as};
+use crate::catalog::own_work::OwnWork;
+use crate::catalog::{queries, registry};
+use crate::ddl::common::step::{Finish, Step};
+use crate::ddl::redistribute;
 
 /// The casts between integer types, which keep a value or fail.
 const INTEGER_CASTS: [u32; 6] = [
@@ -23,49 +31,121 @@ const INTEGER_CASTS: [u32; 6] = [
     pg_sys::F_INT8_INT4,
 ];
 
-/// Refuses an ALTER TABLE after which rows might belong to other partitions.
+/// Has a table rebuilt after an ALTER TABLE that may leave its rows in the wrong partitions.
 ///
 /// # Safety
-/// `statement` is a valid utility statement.
-pub unsafe fn check(statement: *mut Node) -> Result<(), Report> {
-    // SAFETY: the cast follows the tag, and ALTER COLUMN TYPE names a column.
+/// `statement` is a valid utility statement, and `step` what was decided about it.
+pub unsafe fn around(statement: *mut Node, step: Step) -> Result<Step, Report> {
+    // SAFETY: the cast follows the tag.
     unsafe {
-        if (*statement).type_ != NodeTag::T_AlterTableStmt {
-            return Ok(());
+        // Other nodes get the rebuild from the coordinator.
+        if (*statement).type_ != NodeTag::T_AlterTableStmt || OwnWork::is_going_on() {
+            return Ok(step);
         }
         let alter = &*statement.cast::<pg_sys::AlterTableStmt>();
-        let commands = cells::<AlterTableCmd>(alter.cmds);
+        Ok(match (step, misplacing_column(alter)?) {
+            (Step::Run { statement, finish }, Some((rel, _))) => {
+                let rebuild = move |inner: &Finish| {
+                    inner.run().and_then(|()| redistribute::place_rows_again(rel))
+                };
+                Step::Run { statement, finish: Some(Finish::around(finish, rebuild)) }
+            }
+            (step, _) => step,
+        })
+    }
+}
+
+/// Refuses an ALTER TABLE that would look for rows while they are in the wrong partitions.
+///
+/// # Safety
+/// `alter` is a valid statement.
+pub unsafe fn check(alter: &pg_sys::AlterTableStmt) -> Result<(), Report> {
+    // SAFETY: the statement is valid, and is about `rel`.
+    unsafe {
+        let Some((rel, column)) = misplacing_column(alter)? else { return Ok(()) };
+        let Some((why, hint)) = obstacle(rel, alter)? else { return Ok(()) };
+        let table = printed_name(rel);
+        Err(Report::not_supported(format!(
+            "cannot convert distribution column \"{column}\" of {table} in this way"
+        ))
+        .detail(format!("The new values might belong to other partitions, and {why}."))
+        .hint(hint))
+    }
+}
+
+/// The table and a distribution column of it whose new values may have other hashes.
+///
+/// SAFETY: `alter` is a valid statement.
+unsafe fn misplacing_column(
+    alter: &pg_sys::AlterTableStmt,
+) -> Result<Option<(Oid, String)>, Report> {
+    let mut found = None;
+    // SAFETY: ALTER COLUMN TYPE names a column.
+    unsafe {
         for command in
-            commands.filter(|it| (**it).subtype == pg_sys::AlterTableType::AT_AlterColumnType)
+            cells::<AlterTableCmd>(alter.cmds).filter(|it| (**it).subtype == AT_AlterColumnType)
         {
             let Some(rel) = relation_of(alter.relation).filter(|rel| owns_relation(*rel)) else {
                 break;
             };
             let key = registry()?.table_of(rel).map(key_columns).transpose()?;
             let column = text_of((*command).name);
-            if key.is_some_and(|key| key.contains(&column)) && !keeps_hash(rel, command) {
-                let table = printed_name(rel);
-                return Err(Report::not_supported(format!("cannot convert distribution column \"{column}\" of {table} in this way"))
-                    .detail("The new values might belong to other partitions. They stay if an integer type replaces another, or a varchar becomes longer or text.")
-                    .hint("Distribute the table by another column with shardman.redistribute_table(), change the type, and distribute it by this one again."));
+            if key.is_some_and(|key| key.contains(&column)) && !keeps_hash(rel, command)? {
+                found = Some((rel, column));
             }
         }
     }
-    Ok(())
+    Ok(found)
 }
 
+/// Why the rows of a table must not be in the wrong partitions while a statement runs, and what to do about it.
+///
+/// SAFETY: `alter` is a valid statement about `rel`.
+unsafe fn obstacle(
+    rel: Oid,
+    alter: &pg_sys::AlterTableStmt,
+) -> Result<Option<(String, &'static str)>, Report> {
+    // SAFETY: the list has commands.
+    for command in unsafe { cells::<AlterTableCmd>(alter.cmds).map(|it| *it) } {
+        if [AT_AddColumn, AT_AddConstraint, AT_ValidateConstraint].contains(&command.subtype) {
+            let why = "constraints cannot be checked before the rows have moved";
+            return Ok(Some((why.into(), "Give ALTER COLUMN TYPE a statement of its own.")));
+        }
+        if command.subtype != AT_AlterColumnType {
+            continue;
+        }
+        // SAFETY: such a command names a column.
+        let number = unsafe { pg_sys::get_attnum(rel, command.name) };
+        let key = queries::look_up_pinned::<String>(
+            "SELECT min(conname::text) FROM pg_constraint WHERE contype = 'f'
+               AND (conrelid = $1 AND $2 = ANY (conkey) OR confrelid = $1 AND $2 = ANY (confkey))",
+            &[rel.into(), number.into()],
+        )?;
+        if let Some(key) = key {
+            let why = format!("foreign key \"{key}\" uses a column that changes");
+            return Ok(Some((why, "Drop the foreign key, and add it again afterwards.")));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether every value keeps its hash. Refuses a type by which no table can be distributed.
+///
 /// SAFETY: `command` is a valid ALTER COLUMN TYPE about a column of `rel`.
-unsafe fn keeps_hash(rel: Oid, command: *mut AlterTableCmd) -> bool {
+unsafe fn keeps_hash(rel: Oid, command: *mut AlterTableCmd) -> Result<bool, Report> {
     // SAFETY: such a command has a ColumnDef.
     unsafe {
         // PostgreSQL reports an unknown type or a missing cast.
-        let Some(value) = analyse_using(rel, command, std::ptr::null()) else { return true };
+        let Some(value) = analyse_using(rel, command, std::ptr::null()) else { return Ok(true) };
         let (number, new) = (pg_sys::get_attnum(rel, (*command).name), pg_sys::exprType(value));
         let (old, _, collation) = syscache::column_typing(rel, number);
-        hashed_as(old) == hashed_as(new)
-            && pg_sys::GetColumnDefCollation(std::ptr::null_mut(), (*command).def.cast(), new) == collation
+        let new_collation =
+            pg_sys::GetColumnDefCollation(std::ptr::null_mut(), (*command).def.cast(), new);
+        check_key_type(&text_of((*command).name), new)?;
+        Ok(hashed_as(old) == hashed_as(new)
+            && new_collation == collation
             // The planner removes the check of a length that no value can exceed.
-            && is_value_of(pg_sys::expression_planner(value.cast()).cast(), number)
+            && is_value_of(pg_sys::expression_planner(value.cast()).cast(), number))
     }
 }
 

@@ -37,6 +37,7 @@ pub unsafe fn check(
     let mut foreign_leaves = ForeignLeaves::Reach;
     // SAFETY: `cmds` is a list of AlterTableCmd, and each cast of `def` follows the command's subtype.
     unsafe {
+        key_type::check(&*statement)?;
         for command in cells::<pg_sys::AlterTableCmd>((*statement).cmds) {
             let definition = (*command).def;
             match (*command).subtype {

@@ -80,6 +80,28 @@ pub fn change(rel: pg_sys::Oid, options: &[StorageParameter]) -> Result<(), Repo
     replicas.map_or(Ok(()), |replicas| replicas::set_level(rel, replicas))
 }
 
+/// Rebuilds a table in the transaction that has converted its distribution columns. It leaves its colocation group,
+/// since a copy within the group would take each row for one that stays in its partition.
+pub fn place_rows_again(rel: pg_sys::Oid) -> Result<(), Report> {
+    let registry = registry()?;
+    let group = registry.table_of(rel).map(|it| it.group_id);
+    if let Some(other) =
+        registry.tables().iter().find(|it| Some(it.group_id) == group && it.rel != rel)
+    {
+        ereport!(
+            PgLogLevel::WARNING,
+            PgSqlErrorCode::ERRCODE_WARNING,
+            format!(
+                "table {} is no longer colocated with table {}",
+                printed_name(rel),
+                printed_name(other.rel)
+            ),
+            "Once their distribution columns have the same types, shardman.redistribute_table() can colocate them again."
+        );
+    }
+    redistribute(rel, Some(&rebuild::definition(rel)?.distributed_by()), None, None, None)
+}
+
 fn redistribute(
     rel: pg_sys::Oid,
     distributed_by: Option<&str>,
