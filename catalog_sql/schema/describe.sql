@@ -406,7 +406,7 @@ CREATE FUNCTION shardman.schema_objects() RETURNS TABLE (object text, definition
         GROUP BY m.name
         UNION ALL
         SELECT 'ranges of table ' || m.name,
-               string_agg(concat_ws(' ', s.snum, coalesce(s.lower, 'minvalue'), coalesce(s.upper, 'maxvalue'), s.is_detached), ';' ORDER BY s.snum)
+               string_agg(concat_ws(' ', s.snum, coalesce(s.lower, 'minvalue'), coalesce(s.upper, 'maxvalue'), s.is_detached, s.list, nullif(s.is_default, false)), ';' ORDER BY s.snum)
         FROM managed AS m JOIN shardman.sharded_table AS t ON t.rel = m.rel JOIN shardman.subpart AS s ON s.table_id = t.table_id
         GROUP BY m.name
         UNION ALL

@@ -84,7 +84,9 @@ CREATE FUNCTION shardman.due_reference_triggers(foreign_key oid)
                  CROSS JOIN LATERAL (
                      SELECT s.parent
                      UNION ALL
-                     SELECT i.inhrelid FROM pg_inherits AS i JOIN pg_class AS c ON c.oid = i.inhrelid
+                     -- The local partitions, or their ranges.
+                     SELECT c.oid FROM pg_inherits AS i LEFT JOIN pg_inherits AS j ON j.inhparent = i.inhrelid
+                          JOIN pg_class AS c ON c.oid = coalesce(j.inhrelid, i.inhrelid)
                      WHERE i.inhparent = s.parent AND c.relkind = 'r') AS r(rel))
         SELECT w.*, t.tgname::text
         FROM wanted AS w

@@ -4,7 +4,8 @@ CREATE TABLE shardman.second_level (
     attnum   smallint NOT NULL,
     step     interval,
     ahead    integer,
-    keep     interval
+    keep     interval,
+    is_list  boolean NOT NULL DEFAULT false
 );
 COMMENT ON TABLE shardman.second_level IS 'sharded tables whose partitions are partitioned by ranges of a column';
 COMMENT ON COLUMN shardman.second_level.attnum IS 'number of the column on this node';
@@ -17,6 +18,8 @@ CREATE TABLE shardman.subpart (
     upper       text,
     is_detached boolean NOT NULL DEFAULT false,
     name        text,
+    list        text[],
+    is_default  boolean NOT NULL DEFAULT false,
     PRIMARY KEY (table_id, snum)
 );
 COMMENT ON TABLE shardman.subpart IS 'ranges below each partition of a sharded table, the same on every node';
@@ -28,7 +31,9 @@ GRANT SELECT ON shardman.second_level, shardman.subpart TO PUBLIC;
 
 CREATE VIEW shardman.subparts AS
     SELECT t.rel::pg_catalog.regclass AS rel, s.snum, a.attname AS partition_by,
-           coalesce(s.lower, 'minvalue') AS lower_bound, coalesce(s.upper, 'maxvalue') AS upper_bound, s.is_detached, s.name
+           CASE WHEN NOT (l.is_list OR s.is_default) THEN coalesce(s.lower, 'minvalue') END AS lower_bound,
+           CASE WHEN NOT (l.is_list OR s.is_default) THEN coalesce(s.upper, 'maxvalue') END AS upper_bound,
+           s.is_detached, s.name, s.list, s.is_default
     FROM shardman.subpart AS s
          JOIN shardman.second_level AS l ON l.table_id = s.table_id
          JOIN shardman.sharded_table AS t ON t.table_id = s.table_id
@@ -41,6 +46,8 @@ COMMENT ON COLUMN shardman.subparts.lower_bound IS 'the range begins with this v
 COMMENT ON COLUMN shardman.subparts.upper_bound IS 'the range ends before this value';
 COMMENT ON COLUMN shardman.subparts.is_detached IS 'whether the rows are in tables of their own, see shardman.detach_subpart()';
 COMMENT ON COLUMN shardman.subparts.name IS 'what CREATE TABLE ... PARTITION OF has called it';
+COMMENT ON COLUMN shardman.subparts.list IS 'the values of a subpartition of a table that is partitioned by lists';
+COMMENT ON COLUMN shardman.subparts.is_default IS 'whether it has the values that belong to no other subpartition';
 GRANT SELECT ON shardman.subparts TO PUBLIC;
 
 -- The value is read as the session reads it, and printed so that every session reads it alike.
@@ -149,10 +156,13 @@ COMMENT ON FUNCTION shardman.subparts_due(regclass, timestamptz) IS 'which range
 CREATE FUNCTION shardman.describe_ranges(relid regclass) RETURNS text[]
     LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
     AS $$
-        SELECT ARRAY[quote_ident(a.attname), '{' || (
-                         SELECT coalesce(string_agg(format('{%s,%s}', coalesce('''' || replace(s.lower, '''', '''''') || '''', 'minvalue'),
-                                                           coalesce('''' || replace(s.upper, '''', '''''') || '''', 'maxvalue')), ',' ORDER BY s.snum), '')
-                         FROM shardman.subpart AS s WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}']
+        SELECT ARRAY[format(CASE WHEN l.is_list THEN 'LIST (%I)' ELSE '%I' END, a.attname), '{' || (
+                         SELECT coalesce(string_agg('{' || CASE WHEN s.is_default THEN 'default' ELSE b.bound END || '}', ',' ORDER BY s.snum), '')
+                         FROM shardman.subpart AS s, LATERAL (
+                             SELECT string_agg(coalesce('''' || replace(v, '''', '''''') || '''',
+                                                        CASE WHEN l.is_list THEN 'null' WHEN n = 1 THEN 'minvalue' ELSE 'maxvalue' END), ',' ORDER BY n)
+                             FROM unnest(coalesce(s.list, ARRAY[s.lower, s.upper])) WITH ORDINALITY AS e(v, n)) AS b(bound)
+                         WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}']
         FROM shardman.second_level AS l
              JOIN shardman.sharded_table AS t ON t.table_id = l.table_id
              JOIN pg_attribute AS a ON a.attrelid = t.rel AND a.attnum = l.attnum
@@ -172,14 +182,16 @@ CREATE FUNCTION shardman.restored_ranges(leaves oid[]) RETURNS text[]
     LANGUAGE sql STABLE STRICT PARALLEL SAFE
     SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
     AS $$
-        SELECT ARRAY[(SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = p.partrelid AND attnum = p.partattrs[0]),
-                     '{' || coalesce(string_agg(format('{%s,%s}', b.bound[1], b.bound[2]), ',' ORDER BY length(c.relname), c.relname) FILTER (WHERE c.oid IS NOT NULL), '') || '}']
+        SELECT ARRAY[(SELECT format(CASE p.partstrat WHEN 'l' THEN 'LIST (%I)' ELSE '%I' END, attname)
+                      FROM pg_attribute WHERE attrelid = p.partrelid AND attnum = p.partattrs[0]),
+                     '{' || coalesce(string_agg(format('{%s}', array_to_string(b.bound, ',')), ',' ORDER BY length(c.relname), c.relname) FILTER (WHERE c.oid IS NOT NULL), '') || '}']
         FROM pg_partitioned_table AS p
              LEFT JOIN pg_inherits AS i ON i.inhparent = p.partrelid
              LEFT JOIN pg_class AS c ON c.oid = i.inhrelid
-             CROSS JOIN LATERAL regexp_match(pg_get_expr(c.relpartbound, c.oid), '^FOR VALUES FROM [(](.*)[)] TO [(](.*)[)]$') AS b(bound)
-        WHERE p.partrelid = ANY (leaves) AND p.partstrat = 'r'
-        GROUP BY p.partrelid, p.partattrs[0]
+             CROSS JOIN LATERAL regexp_match(pg_get_expr(c.relpartbound, c.oid),
+                 '^(?:FOR VALUES FROM [(](.*)[)] TO [(](.*)[)]|FOR VALUES IN [(](.*)[)]|(DEFAULT))$') AS b(bound)
+        WHERE p.partrelid = ANY (leaves) AND p.partstrat <> 'h'
+        GROUP BY p.partrelid, p.partstrat, p.partattrs[0]
         LIMIT 1
     $$;
 COMMENT ON FUNCTION shardman.restored_ranges(oid[]) IS 'internal: partition_by and partition_bounds of a table that shardman.repair() makes sharded again, from its partitions';

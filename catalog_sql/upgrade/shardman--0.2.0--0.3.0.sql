@@ -3,8 +3,72 @@
 
 -- Constants in the definitions that these functions print are read back exactly.
 ALTER FUNCTION shardman.schema_views(oid[]) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
-ALTER FUNCTION shardman.restored_ranges(oid[]) SET intervalstyle = 'postgres' SET extra_float_digits = 3;
 ALTER FUNCTION shardman.index_differences(oid, oid, name) SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3;
+
+-- Subpartitions may have lists of values, or be the default.
+ALTER TABLE shardman.second_level ADD is_list boolean NOT NULL DEFAULT false;
+ALTER TABLE shardman.subpart ADD list text[], ADD is_default boolean NOT NULL DEFAULT false;
+CREATE OR REPLACE VIEW shardman.subparts AS
+    SELECT t.rel::pg_catalog.regclass AS rel, s.snum, a.attname AS partition_by,
+           CASE WHEN NOT (l.is_list OR s.is_default) THEN coalesce(s.lower, 'minvalue') END AS lower_bound,
+           CASE WHEN NOT (l.is_list OR s.is_default) THEN coalesce(s.upper, 'maxvalue') END AS upper_bound,
+           s.is_detached, s.name, s.list, s.is_default
+    FROM shardman.subpart AS s
+         JOIN shardman.second_level AS l ON l.table_id = s.table_id
+         JOIN shardman.sharded_table AS t ON t.table_id = s.table_id
+         JOIN pg_catalog.pg_attribute AS a ON a.attrelid = t.rel AND a.attnum = l.attnum;
+COMMENT ON COLUMN shardman.subparts.list IS 'the values of a subpartition of a table that is partitioned by lists';
+COMMENT ON COLUMN shardman.subparts.is_default IS 'whether it has the values that belong to no other subpartition';
+
+CREATE OR REPLACE FUNCTION shardman.restored_ranges(leaves oid[]) RETURNS text[]
+    LANGUAGE sql STABLE STRICT PARALLEL SAFE
+    SET search_path = pg_catalog, pg_temp SET datestyle = 'ISO' SET intervalstyle = 'postgres' SET extra_float_digits = 3
+    AS $$
+        SELECT ARRAY[(SELECT format(CASE p.partstrat WHEN 'l' THEN 'LIST (%I)' ELSE '%I' END, attname)
+                      FROM pg_attribute WHERE attrelid = p.partrelid AND attnum = p.partattrs[0]),
+                     '{' || coalesce(string_agg(format('{%s}', array_to_string(b.bound, ',')), ',' ORDER BY length(c.relname), c.relname) FILTER (WHERE c.oid IS NOT NULL), '') || '}']
+        FROM pg_partitioned_table AS p
+             LEFT JOIN pg_inherits AS i ON i.inhparent = p.partrelid
+             LEFT JOIN pg_class AS c ON c.oid = i.inhrelid
+             CROSS JOIN LATERAL regexp_match(pg_get_expr(c.relpartbound, c.oid),
+                 '^(?:FOR VALUES FROM [(](.*)[)] TO [(](.*)[)]|FOR VALUES IN [(](.*)[)]|(DEFAULT))$') AS b(bound)
+        WHERE p.partrelid = ANY (leaves) AND p.partstrat <> 'h'
+        GROUP BY p.partrelid, p.partstrat, p.partattrs[0]
+        LIMIT 1
+    $$;
+
+-- Ranges have the triggers of foreign keys between nodes.
+CREATE OR REPLACE FUNCTION shardman.due_reference_triggers(foreign_key oid)
+    RETURNS TABLE (rel oid, other oid, is_referencing boolean, events int, columns text[], is_deferrable boolean, is_deferred boolean, former text)
+    LANGUAGE sql STABLE STRICT SET search_path = pg_catalog, pg_temp
+    AS $$
+        WITH side(parent, other, is_referencing, events, numbers, can_wait) AS (
+            SELECT conrelid, confrelid, true, 4 | 16, conkey, true FROM pg_constraint WHERE oid = foreign_key
+            UNION ALL
+            -- PostgreSQL puts off NO ACTION only.
+            SELECT confrelid, conrelid, false, e.events, confkey, e.action = 'a'
+            FROM pg_constraint, LATERAL (VALUES (8, confdeltype), (16, confupdtype)) AS e(events, action) WHERE oid = foreign_key),
+        wanted AS (
+            SELECT r.rel, s.other, s.is_referencing, s.events,
+                   -- Triggers BEFORE each row may change more than a statement assigns.
+                   CASE WHEN s.events & 16 = 0 OR shardman.changes_rows_before_update(s.parent) THEN '{}'
+                        ELSE ARRAY(SELECT a.attname::text FROM pg_attribute AS a
+                                   WHERE a.attrelid = s.parent AND a.attnum = ANY (s.numbers) ORDER BY a.attnum) END AS columns,
+                   k.condeferrable AND s.can_wait AS is_deferrable, k.condeferred AND s.can_wait AS is_deferred
+            FROM side AS s JOIN pg_constraint AS k ON k.oid = foreign_key
+                 CROSS JOIN LATERAL (
+                     SELECT s.parent
+                     UNION ALL
+                     -- The local partitions, or their ranges.
+                     SELECT c.oid FROM pg_inherits AS i LEFT JOIN pg_inherits AS j ON j.inhparent = i.inhrelid
+                          JOIN pg_class AS c ON c.oid = coalesce(j.inhrelid, i.inhrelid)
+                     WHERE i.inhparent = s.parent AND c.relkind = 'r') AS r(rel))
+        SELECT w.*, t.tgname::text
+        FROM wanted AS w
+             LEFT JOIN pg_trigger AS t ON t.tgconstraint = foreign_key AND t.tgrelid = w.rel AND t.tgtype & 28 = w.events
+        WHERE t.oid IS NULL
+           OR (t.tgdeferrable, t.tginitdeferred, cardinality(t.tgattr::int2[])) <> (w.is_deferrable, w.is_deferred, cardinality(w.columns))
+    $$;
 
 -- Every node prints a definition alike, whatever its session has set.
 CREATE OR REPLACE FUNCTION shardman.schema_objects() RETURNS TABLE (object text, definition text)
@@ -113,7 +177,7 @@ CREATE OR REPLACE FUNCTION shardman.schema_objects() RETURNS TABLE (object text,
         GROUP BY m.name
         UNION ALL
         SELECT 'ranges of table ' || m.name,
-               string_agg(concat_ws(' ', s.snum, coalesce(s.lower, 'minvalue'), coalesce(s.upper, 'maxvalue'), s.is_detached), ';' ORDER BY s.snum)
+               string_agg(concat_ws(' ', s.snum, coalesce(s.lower, 'minvalue'), coalesce(s.upper, 'maxvalue'), s.is_detached, s.list, nullif(s.is_default, false)), ';' ORDER BY s.snum)
         FROM managed AS m JOIN shardman.sharded_table AS t ON t.rel = m.rel JOIN shardman.subpart AS s ON s.table_id = t.table_id
         GROUP BY m.name
         UNION ALL
@@ -1003,10 +1067,13 @@ CREATE OR REPLACE FUNCTION shardman.advisory_lock_shared(key1 integer, key2 inte
 CREATE FUNCTION shardman.describe_ranges(relid regclass) RETURNS text[]
     LANGUAGE sql STABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp
     AS $$
-        SELECT ARRAY[quote_ident(a.attname), '{' || (
-                         SELECT coalesce(string_agg(format('{%s,%s}', coalesce('''' || replace(s.lower, '''', '''''') || '''', 'minvalue'),
-                                                           coalesce('''' || replace(s.upper, '''', '''''') || '''', 'maxvalue')), ',' ORDER BY s.snum), '')
-                         FROM shardman.subpart AS s WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}']
+        SELECT ARRAY[format(CASE WHEN l.is_list THEN 'LIST (%I)' ELSE '%I' END, a.attname), '{' || (
+                         SELECT coalesce(string_agg('{' || CASE WHEN s.is_default THEN 'default' ELSE b.bound END || '}', ',' ORDER BY s.snum), '')
+                         FROM shardman.subpart AS s, LATERAL (
+                             SELECT string_agg(coalesce('''' || replace(v, '''', '''''') || '''',
+                                                        CASE WHEN l.is_list THEN 'null' WHEN n = 1 THEN 'minvalue' ELSE 'maxvalue' END), ',' ORDER BY n)
+                             FROM unnest(coalesce(s.list, ARRAY[s.lower, s.upper])) WITH ORDINALITY AS e(v, n)) AS b(bound)
+                         WHERE s.table_id = l.table_id AND NOT s.is_detached) || '}']
         FROM shardman.second_level AS l
              JOIN shardman.sharded_table AS t ON t.table_id = l.table_id
              JOIN pg_attribute AS a ON a.attrelid = t.rel AND a.attnum = l.attnum

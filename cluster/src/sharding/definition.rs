@@ -337,7 +337,7 @@ impl ColumnDefinition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sharding::{Range, Subpart};
+    use crate::sharding::{Range, Subpart, SubpartBound};
 
     fn column(name: &str, type_name: &str) -> ColumnDefinition {
         ColumnDefinition {
@@ -452,10 +452,16 @@ mod tests {
     #[test]
     fn subpartitions_have_the_storage() {
         let range = Range { lower: None, upper: Some("2026-01-01".into()) };
-        let subpart = Subpart { number: 4, name: None, range, is_detached: false };
+        let subpart = Subpart {
+            number: 4,
+            name: None,
+            bound: SubpartBound::Range(range),
+            is_detached: false,
+        };
         let detached = Subpart { number: 5, is_detached: true, ..subpart.clone() };
         let subparts = vec![subpart, detached];
-        let second_level = Some(SecondLevel { column: "At".into(), subparts, retention: None });
+        let second_level =
+            Some(SecondLevel { column: "At".into(), is_list: false, subparts, retention: None });
         let statements =
             TableDefinition { second_level, ..definition() }.local_leaf_statements(NodeId(1));
         assert_eq!(

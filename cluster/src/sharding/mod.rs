@@ -35,7 +35,7 @@ pub use replicas::{Place, Replicated, missing, promotions_after_loss, surplus};
 pub use sequence::SequenceDefinition;
 pub use share::Share;
 pub use steady::Steady;
-pub use subparts::{Range, Retention, SecondLevel, Subpart, parse_ranges, subpart_statement};
+pub use subparts::{Range, Retention, SecondLevel, Subpart, SubpartBound, subpart_statement};
 
 /// The comment in front of a DELETE whose row is inserted into another partition next. A node that does
 /// not know it deletes the row all the same.

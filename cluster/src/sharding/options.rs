@@ -5,7 +5,7 @@
 use thiserror::Error;
 
 use super::polarx_options;
-use super::subparts::{Range, parse_ranges};
+use super::subparts::{SubpartBound, parse_bounds};
 use crate::identifier::{IdentifierError, parse_identifiers, parse_qualified_name};
 
 /// Options of CREATE TABLE that are ours.
@@ -78,7 +78,9 @@ pub struct RequestedRanges {
     /// The column.
     pub column: String,
     /// In the order of their numbers; values as written.
-    pub ranges: Vec<Range>,
+    pub ranges: Vec<SubpartBound>,
+    /// Whether they have lists of values.
+    pub is_list: bool,
 }
 
 /// A statement's options, separated into shardman's and PostgreSQL's.
@@ -278,11 +280,17 @@ fn requested_ranges(
     column: Option<String>,
     bounds: Option<String>,
 ) -> Result<RequestedRanges, OptionError> {
-    let columns = parse_identifiers(&column.unwrap_or_default());
+    let key = column.unwrap_or_default();
+    let within = |strategy: &str| {
+        let (word, column) = key.trim().strip_suffix(')')?.split_once('(')?;
+        word.trim().eq_ignore_ascii_case(strategy).then_some(column)
+    };
+    let is_list = within("list").is_some();
+    let columns = parse_identifiers(within("list").or(within("range")).unwrap_or(&key));
     let columns = columns.map_err(|_| OptionError::RangeColumn)?;
     let [column] = columns.as_slice() else { return Err(OptionError::RangeColumn) };
-    let ranges = bounds.map_or(Ok(Vec::new()), |bounds| parse_ranges(&bounds))?;
-    Ok(RequestedRanges { column: column.clone(), ranges })
+    let ranges = bounds.map_or(Ok(Vec::new()), |bounds| parse_bounds(&bounds, is_list))?;
+    Ok(RequestedRanges { column: column.clone(), ranges, is_list })
 }
 
 fn parse_table(value: String) -> Result<(Option<String>, String), OptionError> {

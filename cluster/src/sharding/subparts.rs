@@ -1,5 +1,5 @@
-//! A second level: each partition of a sharded table is itself partitioned by ranges of one column,
-//! the same ranges in all of them.
+//! A second level: each partition of a sharded table is itself partitioned by ranges or lists of one column,
+//! the same in all of them.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,20 @@ pub struct Range {
     pub upper: Option<String>,
 }
 
-/// One range in every partition.
+/// The values that belong to a subpartition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SubpartBound {
+    /// These values, where `None` is NULL.
+    List(Vec<Option<String>>),
+    /// The values that belong to no other subpartition.
+    Default,
+    /// A range, which release 0.2.0 has stored without a tag.
+    #[serde(untagged)]
+    Range(Range),
+}
+
+/// One subpartition of every partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subpart {
     /// The number by which users refer to the range.
@@ -27,8 +40,9 @@ pub struct Subpart {
     /// What `CREATE TABLE … PARTITION OF` has called it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The range's bounds.
-    pub range: Range,
+    /// The values that belong to it.
+    #[serde(rename = "range")]
+    pub bound: SubpartBound,
     /// Whether the range's tables are detached from the sharded table.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_detached: bool,
@@ -50,6 +64,9 @@ pub struct Retention {
 pub struct SecondLevel {
     /// The column of the ranges.
     pub column: String,
+    /// Whether the subpartitions have lists of values instead of ranges.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_list: bool,
     /// The ranges, by number.
     pub subparts: Vec<Subpart>,
     /// The rule for creating and dropping ranges automatically, if any.
@@ -57,36 +74,81 @@ pub struct SecondLevel {
     pub retention: Option<Retention>,
 }
 
-impl Range {
-    /// Parses a range as a user writes it: two bounds, `minvalue` and `maxvalue` among them, with or without single
-    /// quotes.
-    pub fn requested(bounds: &[Option<String>]) -> Option<Range> {
-        let [Some(lower), Some(upper)] = bounds else { return None };
-        let bound = |text: &str, open: &str| match text.trim() {
-            text if text.eq_ignore_ascii_case(open) => None,
+impl SubpartBound {
+    /// Parses what a user has written: the values of a list, the two ends of a range, or `default`. Single quotes are
+    /// needed only for a value that looks like that word, `null`, `minvalue` or `maxvalue`.
+    pub fn requested(texts: &[Option<String>], is_list: bool) -> Option<SubpartBound> {
+        let value = |text: &str, word: &str| match text.trim() {
+            text if text.eq_ignore_ascii_case(word) => None,
             text => {
                 let quoted = text.strip_prefix('\'').and_then(|text| text.strip_suffix('\''));
                 Some(quoted.map_or(text.to_owned(), |text| text.replace("''", "'")))
             }
         };
-        Some(Range { lower: bound(lower, "minvalue"), upper: bound(upper, "maxvalue") })
+        Some(match texts {
+            [Some(only)] if value(only, "default").is_none() => SubpartBound::Default,
+            [_, ..] if is_list => {
+                SubpartBound::List(texts.iter().map(|it| value(it.as_ref()?, "null")).collect())
+            }
+            [Some(lower), Some(upper)] => SubpartBound::Range(Range {
+                lower: value(lower, "minvalue"),
+                upper: value(upper, "maxvalue"),
+            }),
+            _ => return None,
+        })
     }
 
-    /// `FOR VALUES FROM (…) TO (…)`.
+    /// The range, if it is one.
+    pub fn range(&self) -> Option<&Range> {
+        if let SubpartBound::Range(range) = self { Some(range) } else { None }
+    }
+
+    /// `FOR VALUES …` or `DEFAULT`.
     pub fn clause(&self) -> String {
-        let print = |bound: &Option<String>, open: &str| match bound {
-            Some(value) => literal(value),
-            None => open.to_owned(),
-        };
-        let (lower, upper) = (print(&self.lower, "MINVALUE"), print(&self.upper, "MAXVALUE"));
-        format!("FOR VALUES FROM ({lower}) TO ({upper})")
+        let print =
+            |value: &Option<String>, word: &str| value.as_deref().map_or(word.to_owned(), literal);
+        match self {
+            SubpartBound::Default => "DEFAULT".to_owned(),
+            SubpartBound::List(values) => format!(
+                "FOR VALUES IN ({})",
+                Vec::from_iter(values.iter().map(|it| print(it, "NULL"))).join(", ")
+            ),
+            SubpartBound::Range(Range { lower, upper }) => format!(
+                "FOR VALUES FROM ({}) TO ({})",
+                print(lower, "MINVALUE"),
+                print(upper, "MAXVALUE")
+            ),
+        }
+    }
+}
+
+impl Range {
+    /// The condition that a column is within the range.
+    pub fn condition(&self, column: &str) -> String {
+        let ends = [(">=", &self.lower), ("<", &self.upper)].into_iter();
+        let ends = ends.filter_map(|(operator, end)| {
+            Some(format!(
+                " AND {column} OPERATOR(pg_catalog.{operator}) {}",
+                literal(end.as_ref()?)
+            ))
+        });
+        format!("{column} IS NOT NULL{}", String::from_iter(ends))
     }
 }
 
 impl SecondLevel {
-    /// The PARTITION BY RANGE clause of each partition.
+    /// The PARTITION BY clause of each partition.
     pub fn clause(&self) -> String {
-        format!(" PARTITION BY RANGE ({})", quote_identifier(&self.column))
+        format!(" PARTITION BY {}", self.key())
+    }
+
+    /// The strategy with the column, as PARTITION BY and the option `partition_by` take them.
+    pub fn key(&self) -> String {
+        format!(
+            "{} ({})",
+            if self.is_list { "LIST" } else { "RANGE" },
+            quote_identifier(&self.column)
+        )
     }
 
     /// The ranges that are part of the table.
@@ -96,7 +158,7 @@ impl SecondLevel {
 }
 
 /// The value of `partition_bounds`: `{{minvalue,'2026-01-01'},{'2026-01-01','2026-02-01'}}`.
-pub fn parse_ranges(value: &str) -> Result<Vec<Range>, OptionError> {
+pub fn parse_bounds(value: &str, is_list: bool) -> Result<Vec<SubpartBound>, OptionError> {
     let malformed = || OptionError::Bounds(value.to_owned());
     let rest = value.trim().strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
     let mut rest = rest.ok_or_else(malformed)?.trim_start();
@@ -112,7 +174,7 @@ pub fn parse_ranges(value: &str) -> Result<Vec<Range>, OptionError> {
                 break;
             }
         }
-        ranges.push(Range::requested(&bounds).ok_or_else(malformed)?);
+        ranges.push(SubpartBound::requested(&bounds, is_list).ok_or_else(malformed)?);
         rest = rest.trim_start();
         rest = match rest.strip_prefix(',') {
             Some(after) if !after.trim().is_empty() => after.trim_start(),
@@ -192,7 +254,7 @@ pub fn subpart_statement(
         options => format!(" WITH ({})", options.join(", ")),
     };
     let name = quote_identifier(&leaf.subpart(subpart.number));
-    let range = subpart.range.clause();
+    let range = subpart.bound.clause();
     format!("CREATE TABLE {LEAF_SCHEMA}.{name} PARTITION OF {parent} {range}{with}")
 }
 
@@ -201,8 +263,36 @@ mod tests {
     use super::*;
     use crate::{PartitionNumber, TableId};
 
-    fn range(lower: Option<&str>, upper: Option<&str>) -> Range {
-        Range { lower: lower.map(str::to_owned), upper: upper.map(str::to_owned) }
+    fn range(lower: Option<&str>, upper: Option<&str>) -> SubpartBound {
+        SubpartBound::Range(Range {
+            lower: lower.map(str::to_owned),
+            upper: upper.map(str::to_owned),
+        })
+    }
+
+    fn parse_ranges(value: &str) -> Result<Vec<SubpartBound>, OptionError> {
+        parse_bounds(value, false)
+    }
+
+    #[test]
+    fn only_words_without_quotes_have_a_meaning_in_lists() {
+        let bounds = parse_bounds("{{a, 'null', NULL},{'default'},{Default}}", true).unwrap();
+        assert_eq!(
+            Vec::from_iter(bounds.iter().map(SubpartBound::clause)),
+            ["FOR VALUES IN ('a', 'null', NULL)", "FOR VALUES IN ('default')", "DEFAULT"]
+        );
+    }
+
+    #[test]
+    fn a_range_is_stored_as_earlier_releases_have_it() {
+        for (bound, json) in [
+            (range(None, Some("1")), r#"{"lower":null,"upper":"1"}"#),
+            (SubpartBound::List(vec![None]), r#"{"list":[null]}"#),
+            (SubpartBound::Default, r#""default""#),
+        ] {
+            assert_eq!(serde_json::to_string(&bound).unwrap(), json);
+            assert_eq!(serde_json::from_str::<SubpartBound>(json).unwrap(), bound);
+        }
     }
 
     #[test]
@@ -227,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_bound_means_the_same_without_standard_conforming_strings() {
-        let range = Range { lower: Some(r"a\'b".into()), upper: None };
+        let range = range(Some(r"a\'b"), None);
         assert_eq!(range.clause(), r"FOR VALUES FROM (E'a\\''b') TO (MAXVALUE)");
     }
 

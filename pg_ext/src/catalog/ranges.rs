@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::ffi::CString;
 
 use cluster::TableId;
-use cluster::sharding::{Retention, SecondLevel, Subpart};
+use cluster::sharding::{Retention, SecondLevel, Subpart, SubpartBound};
 use cluster::sql_text::literal;
 use fdw::TransmissionModes;
 use pg::relation::printed_name;
@@ -26,13 +26,16 @@ pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
     if !is_upgraded() {
         return Ok(None);
     }
+    // The catalogue of release 0.2.0 lacks the columns that are read by `to_jsonb`.
     let found = queries::look_up_pinned::<String>(
         "SELECT json_build_object(
-                    'column', a.attname,
+                    'column', a.attname, 'is_list', (to_jsonb(l) -> 'is_list')::boolean IS TRUE,
                     'subparts', (SELECT coalesce(json_agg(json_build_object(
                                             'number', s.snum, 'name', s.name, 'is_detached', s.is_detached,
-                                            'range', json_build_object('lower', s.lower, 'upper', s.upper)) ORDER BY s.snum), '[]')
-                                 FROM shardman.subpart AS s WHERE s.table_id = l.table_id),
+                                            'range', CASE WHEN (j -> 'is_default')::boolean THEN to_json('default'::text)
+                                                          WHEN j -> 'list' <> 'null' THEN json_build_object('list', j -> 'list')
+                                                          ELSE json_build_object('lower', s.lower, 'upper', s.upper) END) ORDER BY s.snum), '[]')
+                                 FROM shardman.subpart AS s, to_jsonb(s) AS j WHERE s.table_id = l.table_id),
                     'retention', CASE WHEN l.step IS NOT NULL THEN json_build_object(
                                      'step', shardman.print_bound(l.step), 'ahead', l.ahead, 'keep', shardman.print_bound(l.keep)) END)::text
          FROM shardman.second_level AS l
@@ -52,9 +55,12 @@ pub fn of(table: TableId) -> Result<Option<SecondLevel>, Report> {
 
 /// The column by which the partitions of a sharded table are divided into ranges, if they are.
 pub fn range_column(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
-    let registry = registry()?;
-    let Some(table) = registry.table_of(rel) else { return Ok(None) };
-    Ok(of(table.table_id)?.map(|level| level.column))
+    Ok(of_relation(rel)?.map(|level| level.column))
+}
+
+/// The second level of a relation, if it is a sharded table with one.
+pub fn of_relation(rel: pg_sys::Oid) -> Result<Option<SecondLevel>, Report> {
+    registry()?.table_of(rel).map_or(Ok(None), |table| of(table.table_id))
 }
 
 /// A sharded table with ranges, and the base type of their column.
@@ -66,11 +72,16 @@ pub fn range_type(rel: pg_sys::Oid) -> Result<Option<(TableId, pg_sys::Oid)>, Re
 }
 
 /// The statements that give the bounds `old` of a table's ranges the text `new`.
-pub fn renaming_bound(table: TableId, old: &str, new: &str) -> [String; 2] {
+pub fn renaming_bound(table: TableId, old: &str, new: &str) -> Result<Vec<String>, Report> {
     let (old, new) = (literal(old), literal(new));
-    ["lower", "upper"].map(|bound| {
+    if of(table)?.is_some_and(|level| level.is_list) {
+        return Ok(vec![format!(
+            "UPDATE shardman.subpart SET list = array_replace(list, {old}, {new}) WHERE table_id = {table}"
+        )]);
+    }
+    Ok(    ["lower", "upper"].map(|bound| {
         format!("UPDATE shardman.subpart SET {bound} = {new} WHERE table_id = {table} AND {bound} = {old}")
-    })
+    }).into())
 }
 
 /// Records the second level of a table that is registered as `rel`.
@@ -81,24 +92,34 @@ pub fn register(table: TableId, rel: pg_sys::Oid, level: &SecondLevel) -> Result
          WHERE attrelid = $2 AND attname = $3::name",
         &[(table.0 as i64).into(), rel.into(), level.column.as_str().into()],
     )?;
+    if level.is_list {
+        queries::write_pinned(
+            "UPDATE shardman.second_level SET is_list = true WHERE table_id = $1",
+            &[(table.0 as i64).into()],
+        )?;
+    }
     retain(table, level.retention.as_ref())?;
     level.subparts.iter().try_for_each(|subpart| record_range(table, subpart))
 }
 
 /// Records a new range, or the new bounds and state of an existing one.
 pub fn record_range(table: TableId, subpart: &Subpart) -> Result<(), Report> {
+    let (id, number, range) = (table.0 as i64, i64::from(subpart.number), subpart.bound.range());
+    // A subpartition that is attached again keeps its name, and nothing of its former bound.
     queries::write_pinned(
-        "INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name) VALUES ($1, $2, $3, $4, $5, $6)
-         ON CONFLICT (table_id, snum) DO UPDATE
-         SET lower = excluded.lower, upper = excluded.upper, is_detached = excluded.is_detached",
-        &[
-            (table.0 as i64).into(),
-            i64::from(subpart.number).into(),
-            subpart.range.lower.clone().into(),
-            subpart.range.upper.clone().into(),
-            subpart.is_detached.into(),
-            subpart.name.clone().into(),
-        ],
+        "WITH former AS (DELETE FROM shardman.subpart WHERE table_id = $1 AND snum = $2 RETURNING name)
+         INSERT INTO shardman.subpart (table_id, snum, lower, upper, is_detached, name)
+         SELECT $1, $2, $3, $4, $5, coalesce(min(name), $6) FROM former",
+        &[id.into(), number.into(), range.and_then(|it| it.lower.clone()).into(), range.and_then(|it| it.upper.clone()).into(), subpart.is_detached.into(), subpart.name.clone().into()],
+    )?;
+    let list = match &subpart.bound {
+        SubpartBound::Range(_) => return Ok(()),
+        SubpartBound::List(values) => Some(values.clone()),
+        SubpartBound::Default => None,
+    };
+    queries::write_pinned(
+        "UPDATE shardman.subpart SET list = $3, is_default = $3 IS NULL WHERE table_id = $1 AND snum = $2",
+        &[id.into(), number.into(), list.into()],
     )
 }
 
@@ -309,5 +330,5 @@ pub fn refuse_replicas(group: TableId) -> Result<(), Report> {
 
 /// Whether a relation is a sharded table with a second level.
 pub fn has_ranges(rel: pg_sys::Oid) -> Result<bool, Report> {
-    registry()?.table_of(rel).map_or(Ok(false), |table| Ok(of(table.table_id)?.is_some()))
+    Ok(of_relation(rel)?.is_some())
 }

@@ -542,13 +542,17 @@ pub fn state() -> &'static ServingState {
 
 /// Refuses a kind of table that release 0.1.0 does not know, until the cluster is upgraded.
 pub fn needs_upgrade(what: &str) -> Result<(), Report> {
-    const SINCE: LogVersion = LogVersion(2);
-    if all_have(SINCE) && is_upgraded() {
+    needs_version(LogVersion(2), what)
+}
+
+/// Refuses a feature until all nodes have the version that has introduced it.
+pub fn needs_version(since: LogVersion, what: &str) -> Result<(), Report> {
+    if all_have(since) && is_upgraded() {
         return Ok(());
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("{what} needs shardman {} on all nodes", SINCE.release()),
+        format!("{what} needs shardman {} on all nodes", since.release()),
     )
     .hint("See shardman.version_info() on each node, and upgrade those that are behind."))
 }

@@ -41,32 +41,59 @@ fn an_integer_key_becomes_a_bigint() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_type_that_would_misplace_rows_is_refused() -> anyhow::Result<()> {
+fn rows_go_to_the_partitions_of_their_converted_keys() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE)",
+        "distributed_by = 'id', num_parts = 3",
+    )?;
+    twins.create(
+        "CREATE TABLE c (id int, n int REFERENCES t (n))",
+        "distributed_by = 'id', colocate_with = 't'",
+    )?;
+    twins.compare(
+        &[
+            "INSERT INTO t SELECT i, i FROM generate_series(1, 20) AS i; INSERT INTO c TABLE t",
+            "ALTER TABLE t ALTER id TYPE bigint USING id + 1",
+            "SELECT * FROM t JOIN c USING (id) ORDER BY id",
+            "ALTER TABLE t ALTER id TYPE numeric USING id % 19",
+            "ALTER TABLE t ALTER id TYPE varchar(5)",
+            "INSERT INTO t SELECT id, -n FROM t ON CONFLICT (id) DO NOTHING",
+            "DELETE FROM t WHERE n = 7",
+        ],
+        "SELECT * FROM t WHERE id IN ('3', '8', '13') ORDER BY n",
+    )
+}
+
+#[test]
+fn a_conversion_that_would_look_for_misplaced_rows_is_refused() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(
-        "CREATE TABLE t (id int, name varchar(5), n int) WITH (distributed_by = 'id, name', num_parts = 4);
-         INSERT INTO t SELECT i, 'a  ', i FROM generate_series(1, 9) AS i",
+        "CREATE TABLE p (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE t (id int REFERENCES p, name varchar(5) REFERENCES t (name) UNIQUE, n int)
+             WITH (distributed_by = 'id, name, n', num_parts = 4)",
     )?;
     are_unsupported(
         &session,
         &[
-            "ALTER TABLE t ALTER id TYPE numeric",
+            "ALTER TABLE p ALTER id TYPE numeric",
             "ALTER TABLE t ALTER id TYPE bigint USING id + 1",
             "ALTER TABLE t ALTER id TYPE bigint USING n",
             "ALTER TABLE t ALTER name TYPE varchar(1)",
             "ALTER TABLE t ALTER name TYPE char(9)",
             "ALTER TABLE t ALTER name TYPE text COLLATE \"C\"",
+            "ALTER TABLE t ALTER n TYPE int USING -n, ADD FOREIGN KEY (n) REFERENCES p",
         ],
     )?;
-    are_refused(&session, &[("ALTER TABLE t ALTER id TYPE bigint, DROP name", "42P16")])?;
-    session.run("ALTER TABLE t ALTER name TYPE varchar(9); ALTER TABLE t ALTER name TYPE text")?;
-    are_refused(&session, &[("ALTER TABLE t DROP name", "42P16")])?;
-    // This is what the hint advises.
-    session.run(
-        "BEGIN; SELECT shardman.redistribute_table('t', 'n'); ALTER TABLE t ALTER id TYPE numeric;
-         SELECT shardman.redistribute_table('t', 'id, name'); COMMIT",
+    are_refused(
+        &session,
+        &[
+            ("ALTER TABLE t ALTER id TYPE bigint, DROP n", "42P16"),
+            ("ALTER TABLE t ALTER n TYPE json USING NULL", "42883"),
+        ],
     )?;
-    assert_eq!(cluster.session(2)?.integer("SELECT n FROM t WHERE id = 7 AND name = 'a  '")?, 7);
-    Ok(())
+    session.run("ALTER TABLE t ALTER name TYPE varchar(9); ALTER TABLE t ALTER name TYPE text")?;
+    are_refused(&session, &[("ALTER TABLE t DROP n", "42P16")])
 }

@@ -126,6 +126,7 @@ mod setting_up;
 mod shared_sessions;
 mod snapshots;
 mod statistics;
+mod subpart_features;
 mod subparts;
 mod system_columns;
 mod table_locks;

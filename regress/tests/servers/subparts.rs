@@ -81,7 +81,7 @@ fn ranges_come_and_go_in_every_partition() -> anyhow::Result<()> {
         ),
         (
             "CREATE TABLE t (a int, b int, FOREIGN KEY (a, b) REFERENCES t) WITH (distributed_by = 'a', partition_by = 'b')",
-            "0A000",
+            "42704",
         ),
         (
             "CREATE TABLE t (a int) WITH (distributed_by = 'a', colocate_with = 'reading', replicas = 1)",

@@ -242,7 +242,7 @@ fn a_proposed_row_is_checked_and_computed_as_it_is() -> anyhow::Result<()> {
             "INSERT INTO t (id, u) VALUES ({id}, 3) ON CONFLICT (u) DO UPDATE SET x = excluded.g RETURNING x"
         )
     };
-    assert_eq!(session.failure(&upsert(50))?.code().code(), "0A000");
+    assert_eq!(session.integer(&upsert(50))?, 500);
     assert_eq!(session.integer(&upsert(3))?, 30);
     Ok(())
 }
@@ -269,17 +269,6 @@ fn upserts_of_all_nodes_are_counted(cluster: &TestCluster) -> anyhow::Result<()>
         session.value(&format!("SELECT (count(*), min(n), max(n)) FROM {ODD_TABLE}"))?,
         "(30,6,6)"
     );
-    for (statement, code) in [
-        (
-            format!(
-                "INSERT INTO {ODD_TABLE} ({ODD_COLUMN}) VALUES (1) ON CONFLICT ({ODD_COLUMN}) DO UPDATE SET n = excluded.id"
-            ),
-            "0A000",
-        ),
-        (format!("ALTER TABLE {ODD_TABLE} ALTER id TYPE numeric"), "0A000"),
-    ] {
-        assert_eq!(session.failure(&statement)?.code().code(), code, "{statement}");
-    }
     assert_same(cluster, ODD_TABLE, &format!("{ODD_COLUMN}, id"))
 }
 
@@ -508,7 +497,7 @@ fn what_keys_cannot_keep_is_refused() -> anyhow::Result<()> {
         &session,
         &[
             (
-                "CREATE TABLE t (id int, day int UNIQUE) PARTITION BY RANGE (day) WITH (distributed_by = 'id')",
+                "CREATE TABLE t (id int, day int, code int UNIQUE) PARTITION BY RANGE (day) WITH (distributed_by = 'id')",
                 "0A000",
             ),
             (

@@ -8,7 +8,7 @@ use crate::waiting::{behind, code_of};
 const COLOCATED: &str = "distributed_by = 'k', colocate_with = 'tenant'";
 
 /// A query for all rows of some tables.
-fn contents(tables: &[&str]) -> String {
+pub fn contents(tables: &[&str]) -> String {
     let all = Vec::from_iter(tables.iter().map(|it| format!("SELECT '{it}' || {it} FROM {it}")));
     format!("{} ORDER BY 1", all.join(" UNION ALL "))
 }
@@ -184,4 +184,85 @@ fn keys_are_checked_when_the_statement_ends() -> anyhow::Result<()> {
         ],
         &contents(&["tenant", "tree", "seat"]),
     )
+}
+
+#[test]
+fn an_upsert_moves_the_row_that_it_conflicts_with() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_unusual_defaults(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE tenant (k int PRIMARY KEY, mail text UNIQUE)",
+        "distributed_by = 'k', num_parts = 5",
+    )?;
+    twins.create(
+        "CREATE TABLE sale (k int REFERENCES tenant ON UPDATE CASCADE ON DELETE CASCADE)",
+        COLOCATED,
+    )?;
+    let twice = "INSERT INTO tenant VALUES (115), (999) ON CONFLICT (k) DO UPDATE SET k = 999";
+    twins.compare(
+        &[
+            "INSERT INTO tenant SELECT i, 'm' || i FROM generate_series(1, 20) AS i; INSERT INTO sale SELECT k FROM tenant",
+            "INSERT INTO tenant SELECT generate_series(11, 30) ON CONFLICT (k) DO UPDATE SET k = excluded.k + 100
+                 WHERE tenant.k <> 12 RETURNING *, xmax = 0",
+            "INSERT INTO tenant SELECT i + 200, 'm' || i FROM generate_series(-3, 9) AS i
+                 ON CONFLICT (mail) DO UPDATE SET k = excluded.k RETURNING *, xmax = 0",
+            "INSERT INTO tenant VALUES (10) ON CONFLICT (k) DO UPDATE SET k = 12",
+            twice, twice, twice,
+            "CREATE FUNCTION tidy() RETURNS trigger LANGUAGE plpgsql AS
+                 'BEGIN NEW.k := abs(NEW.k); NEW.mail := lower(NEW.mail); RETURN NEW; END';
+             CREATE TRIGGER tidy BEFORE INSERT ON tenant FOR EACH ROW EXECUTE FUNCTION tidy()",
+            "INSERT INTO tenant SELECT -i, 'M' || i FROM generate_series(1, 40) AS i ON CONFLICT DO NOTHING RETURNING *",
+            "INSERT INTO tenant SELECT -i, 'M' || i FROM generate_series(21, 50) AS i ON CONFLICT (k) DO UPDATE SET mail = excluded.mail",
+        ],
+        &contents(&["tenant", "sale"]),
+    )
+}
+
+#[test]
+fn an_upsert_that_moves_rows_waits_for_a_concurrent_insertion() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let first = cluster.session(1)?;
+    first.run(
+        "CREATE TABLE t (k int PRIMARY KEY, v int) WITH (distributed_by = 'k', num_parts = 4)",
+    )?;
+    for node in [1, 2] {
+        let key = key_on_node(&cluster, "t", node)?;
+        for (level, end, code, expected) in [
+            ("READ COMMITTED", "COMMIT", None, (-key, 1)),
+            ("READ COMMITTED", "ROLLBACK", None, (key, 2)),
+            ("REPEATABLE READ", "COMMIT", Some("40001"), (key, 1)),
+        ] {
+            first.run("DELETE FROM t")?;
+            first.run(&format!("BEGIN; INSERT INTO t VALUES ({key}, 1)"))?;
+            let upsert = format!(
+                "BEGIN ISOLATION LEVEL {level}; INSERT INTO t VALUES ({key}, 2) ON CONFLICT (k) DO UPDATE SET k = -t.k; COMMIT"
+            );
+            let (_, outcome) =
+                behind(&cluster.superuser(node)?, (&first, end), (cluster.session(1)?, &upsert))?;
+            assert_eq!(code_of(&outcome), code, "{level}, {end} on node {node}: {outcome:?}");
+            assert_eq!(
+                (first.integer("SELECT k FROM t")?, first.integer("SELECT v FROM t")?),
+                expected
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn rows_that_move_share_their_requests() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (k int, n int) WITH (distributed_by = 'k', num_parts = 2)")?;
+    let [here, there] = [key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?];
+    session.run(&format!("INSERT INTO t SELECT {here}, generate_series(1, 250); BEGIN"))?;
+    for key in [there, here, there] {
+        session.run(&format!("UPDATE t SET k = {key}"))?;
+    }
+    // Each request is a command of the other node's transaction.
+    assert_eq!(
+        session.value("SELECT (count(*), sum(n), max(cmin::text::int) < 50) FROM t")?,
+        "(250,31375,t)"
+    );
+    Ok(())
 }

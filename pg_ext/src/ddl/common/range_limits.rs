@@ -6,7 +6,7 @@ use pg::Report;
 use pg::relation::printed_name;
 use pgrx::prelude::*;
 
-use crate::catalog::ranges::{has_ranges, of};
+use crate::catalog::ranges::of;
 use crate::catalog::{queries, registry};
 
 /// Refuses keys of the new table `rel` that lack the range column: PostgreSQL checks each range by itself.
@@ -27,34 +27,6 @@ pub fn check_unique_keys(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Re
     )
     .detail("The table is partitioned by ranges of the column, and PostgreSQL checks each range by itself.")
     .hint("Add the column to the constraint."))
-}
-
-/// Refuses a foreign key to a table with a second level.
-pub fn refuse_reference(referenced: pg_sys::Oid) -> Result<(), Report> {
-    if !has_ranges(referenced)? {
-        return Ok(());
-    }
-    Err(Report::not_supported(format!(
-        "cannot reference {} in a foreign key",
-        printed_name(referenced)
-    ))
-    .detail("Its partitions are partitioned by ranges."))
-}
-
-/// Refuses a foreign key of the table `rel` that shardman's triggers would have to enforce: ranges that are created
-/// later would lack them.
-pub fn refuse_reference_between_nodes(rel: pg_sys::Oid) -> Result<(), Report> {
-    if !has_ranges(rel)? {
-        return Ok(());
-    }
-    Err(Report::not_supported(format!(
-        "cannot reference rows of other nodes from {}",
-        printed_name(rel)
-    ))
-    .detail("Its partitions are partitioned by ranges.")
-    .hint(
-        "Reference a replicated table, or a colocated one by a key with the distribution columns.",
-    ))
 }
 
 /// Refuses to move a partition some ranges of which are detached: their tables would stay behind.

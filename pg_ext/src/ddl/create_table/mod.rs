@@ -534,13 +534,13 @@ unsafe fn take_partition_key(
     };
     match (strategy.as_str(), columns.as_deref()) {
         ("hash", Some(columns)) if columns == distribution.columns => Ok(()),
-        ("range", Some([column])) if distribution.ranges.is_none() => {
-            distribution.ranges = Some(RequestedRanges { column: column.clone(), ranges: Vec::new() });
+        ("range" | "list", Some([column])) if distribution.ranges.is_none() => {
+            distribution.ranges = Some(RequestedRanges { column: column.clone(), ranges: Vec::new(), is_list: strategy == "list" });
             Ok(())
         }
-        _ => Err(Report::not_supported("PARTITION BY of a sharded table must be RANGE of one column, or HASH of its distribution columns",
+        _ => Err(Report::not_supported("PARTITION BY of a sharded table must be RANGE or LIST of one column, or HASH of its distribution columns",
         )
-        .hint("Take ranges, or leave out PARTITION BY.")),
+        .hint("Take ranges or lists, or leave out PARTITION BY.")),
     }
 }
 

@@ -17,7 +17,6 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ActingAs, definition_of, registry};
 use crate::ddl::common::parse_tree::run_utility;
-use crate::ddl::common::range_limits;
 use crate::partitions::hide::Hidden;
 use crate::partitions::lookup::catalog_list;
 use crate::schema_change::send;
@@ -145,7 +144,6 @@ fn add_to_parent(
     for constraint in constraint_oids(rel)?.into_iter().filter(|oid| !before.contains(oid)) {
         drop_triggers(constraint, rel, referenced)?;
         if !references::stays_on_a_node(constraint, rel, referenced)? {
-            range_limits::refuse_reference_between_nodes(rel)?;
             references::create_triggers(constraint)?;
         }
         if !is_valid {

@@ -10,7 +10,6 @@ use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::keyless::is_whole_table;
 use crate::ddl::common::partition_guard::direct_change_error;
-use crate::ddl::common::range_limits;
 use crate::tables::replicated::{Key, root_of};
 use crate::tables::row_log;
 
@@ -24,7 +23,6 @@ pub unsafe fn check_reference(
     rel: pg_sys::Oid,
     referenced: pg_sys::Oid,
 ) -> Result<(), Report> {
-    range_limits::refuse_reference(referenced)?;
     let registry = registry()?;
     // SAFETY: `constraint` is a valid Constraint.
     let (name, own_name) = unsafe { (referenced_name(constraint), syscache::relation_name(rel)) };

@@ -128,7 +128,7 @@ impl TypeChange {
                 Bounds::Stay => {}
                 _ if !self.containing.contains(&column_type) => {}
                 Bounds::Renamed { old, new } if column_type == self.id => {
-                    statements.extend(ranges::renaming_bound(table, old, new));
+                    statements.extend(ranges::renaming_bound(table, old, new)?);
                 }
                 Bounds::Renamed { .. } | Bounds::Reshaped => {
                     let code = PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED;

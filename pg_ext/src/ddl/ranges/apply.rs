@@ -3,7 +3,7 @@
 use cluster::TableId;
 use cluster::ddl::SubpartChange;
 use cluster::identifier::quote_identifier;
-use cluster::sharding::{LEAF_SCHEMA, LeafName, Subpart};
+use cluster::sharding::{LEAF_SCHEMA, LeafName};
 use pg::Report;
 use pg::relation::{owner_name, owner_of};
 use pgrx::prelude::*;
@@ -14,6 +14,7 @@ use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
 use crate::ddl::foreign_keys::{enforce, enforce_without_validation};
 use crate::partitions::lookup::catalog_list;
 use crate::partitions::schema_rights::SchemaRights;
+use crate::tables::{references, unique};
 use crate::txn::statement_snapshot::LatestHere;
 
 /// Changes the partitions that are here, and what the node knows of them.
@@ -38,17 +39,13 @@ fn change_leaf(
 ) -> Result<(), Report> {
     let parent = format!("{LEAF_SCHEMA}.{}", quote_identifier(leaf.as_str()));
     let name = |number| format!("{LEAF_SCHEMA}.{}", quote_identifier(&leaf.subpart(number)));
-    let attach = |subpart: &Subpart| {
-        let (name, range) = (name(subpart.number), subpart.range.clause());
-        format!("ALTER TABLE {parent} ATTACH PARTITION {name} {range}")
-    };
     let statements = match change {
         SubpartChange::Create(subpart) => {
-            vec![create_statement(table, &parent, &name(subpart.number)), attach(subpart)]
+            vec![create_statement(table, &parent, &name(subpart.number))]
         }
         SubpartChange::Attach(subpart) => {
             give_to_owner(table, &name(subpart.number))?;
-            vec![attach(subpart)]
+            Vec::new()
         }
         SubpartChange::Detach { number } => {
             vec![format!("ALTER TABLE {parent} DETACH PARTITION {}", name(*number))]
@@ -61,6 +58,12 @@ fn change_leaf(
     let _acting = ActingAs::user(owner_of(table.rel));
     let rights = SchemaRights::borrow()?;
     statements.iter().try_for_each(|sql| Spi::run(sql))?;
+    if let SubpartChange::Create(subpart) | SubpartChange::Attach(subpart) = change {
+        // The range gets the triggers of unique keys, whose function only a superuser may use.
+        let _acting = unique::has_keys(table.rel)?.then(ActingAs::owner_of_the_catalogs);
+        let (name, bound) = (name(subpart.number), subpart.bound.clause());
+        Spi::run(&format!("ALTER TABLE {parent} ATTACH PARTITION {name} {bound}"))?;
+    }
     rights.give_back()?;
     match change {
         SubpartChange::Create(_) => enforce_without_validation(table.rel, leaf.partition.0),
@@ -70,6 +73,7 @@ fn change_leaf(
             let _latest = LatestHere::begin();
             enforce(table.rel, Some(leaf.partition.0))
         }
+        SubpartChange::Detach { number } => references::drop_triggers_of(&name(*number)),
         _ => Ok(()),
     }
 }

@@ -2,21 +2,26 @@
 
 use std::cmp::Ordering;
 
-use cluster::sharding::{Range, RequestedRanges, SecondLevel, Subpart};
+use cluster::metadata::LogVersion;
+use cluster::sharding::{Range, RequestedRanges, SecondLevel, Subpart, SubpartBound};
 use pg::Report;
 use pg::relation::printed_name;
 use pgrx::prelude::*;
 
 use crate::catalog::ranges::{RangeColumn, print};
 use crate::ddl::common::partition_key;
-use crate::node::serving::needs_upgrade;
+use crate::node::serving::{needs_upgrade, needs_version};
 
 /// The second level that a user asks for when the table is made; `rel` exists.
 pub fn requested(rel: pg_sys::Oid, asked: &RequestedRanges) -> Result<SecondLevel, Report> {
     needs_upgrade("partition_by")?;
+    if asked.is_list {
+        needs_version(LogVersion(3), "PARTITION BY LIST")?;
+    }
     partition_key::check_range_type(rel, RangeColumn::of(rel, &asked.column)?.type_oid)?;
     let column = asked.column.clone();
-    let mut level = SecondLevel { column, subparts: Vec::new(), retention: None };
+    let mut level =
+        SecondLevel { column, is_list: asked.is_list, subparts: Vec::new(), retention: None };
     for (number, range) in (0..).zip(&asked.ranges) {
         let subpart = new_subpart(rel, &level, number, range)?;
         level.subparts.push(subpart);
@@ -29,29 +34,28 @@ pub fn new_subpart(
     rel: pg_sys::Oid,
     level: &SecondLevel,
     number: u32,
-    range: &Range,
+    bound: &SubpartBound,
 ) -> Result<Subpart, Report> {
     let column = RangeColumn::of(rel, &level.column)?;
     let print = |value: &Option<String>| value.as_ref().map(|it| column.printed(it)).transpose();
-    let range = Range { lower: print(&range.lower)?, upper: print(&range.upper)? };
+    let bound = match bound {
+        SubpartBound::Range(it) => {
+            SubpartBound::Range(Range { lower: print(&it.lower)?, upper: print(&it.upper)? })
+        }
+        SubpartBound::List(values) => {
+            SubpartBound::List(values.iter().map(print).collect::<Result<_, _>>()?)
+        }
+        SubpartBound::Default => {
+            needs_version(LogVersion(3), "a default partition").map(|()| SubpartBound::Default)?
+        }
+    };
     let invalid =
         |message: String| Report::new(PgSqlErrorCode::ERRCODE_INVALID_OBJECT_DEFINITION, message);
-    let shown = |range: &Range| {
-        let show = |bound: &Option<String>, open: &str| bound.clone().unwrap_or(open.to_owned());
-        format!("from {} to {}", show(&range.lower, "minvalue"), show(&range.upper, "maxvalue"))
-    };
-    let begins_before = |one: &Range, other: &Range| match (&one.lower, &other.upper) {
-        (Some(lower), Some(upper)) => column.compare(lower, upper) == Ordering::Less,
-        _ => true,
-    };
-    if !begins_before(&range, &range) {
+    if !overlap(&column, &bound, &bound) {
         return Err(invalid(format!("the range of subpartition {number} is empty"))
-            .detail(format!("It would be {}.", shown(&range))));
+            .detail(format!("It would be {}.", shown(&bound))));
     }
-    let overlaps = |other: &&Subpart| {
-        begins_before(&range, &other.range) && begins_before(&other.range, &range)
-    };
-    if let Some(other) = level.attached().find(overlaps) {
+    if let Some(other) = level.attached().find(|it| overlap(&column, &bound, &it.bound)) {
         let name = printed_name(rel);
         return Err(invalid(format!(
             "subpartition {number} of {name} would overlap subpartition {}",
@@ -59,11 +63,39 @@ pub fn new_subpart(
         ))
         .detail(format!(
             "One is {}, the other one {}.",
-            shown(&range),
-            shown(&other.range)
+            shown(&bound),
+            shown(&other.bound)
         )));
     }
-    Ok(Subpart { number, name: None, range, is_detached: false })
+    Ok(Subpart { number, name: None, bound, is_detached: false })
+}
+
+/// Whether a value would belong to both.
+fn overlap(column: &RangeColumn, one: &SubpartBound, other: &SubpartBound) -> bool {
+    let order = |one: &Option<String>, other: &Option<String>| {
+        Some(column.compare(one.as_ref()?, other.as_ref()?))
+    };
+    match (one, other) {
+        (SubpartBound::Range(one), SubpartBound::Range(other)) => {
+            [order(&one.lower, &other.upper), order(&other.lower, &one.upper)]
+                .into_iter()
+                .flatten()
+                .all(Ordering::is_lt)
+        }
+        (SubpartBound::List(one), SubpartBound::List(other)) => one.iter().any(|value| {
+            other.iter().any(|it| it == value || order(value, it) == Some(Ordering::Equal))
+        }),
+        _ => one == other,
+    }
+}
+
+fn shown(bound: &SubpartBound) -> String {
+    let Some(Range { lower, upper }) = bound.range() else { return bound.clause() };
+    format!(
+        "from {} to {}",
+        lower.as_deref().unwrap_or("minvalue"),
+        upper.as_deref().unwrap_or("maxvalue")
+    )
 }
 
 /// The value of an expression for the column `name`, as text that reads back exactly; `None` for NULL.

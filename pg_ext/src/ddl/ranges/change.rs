@@ -2,7 +2,7 @@
 
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, SubpartChange, TableLock};
-use cluster::sharding::{Range, SecondLevel, Subpart};
+use cluster::sharding::{SecondLevel, Subpart, SubpartBound};
 use pg::functions::not_null;
 use pg::relation::{check_owner, printed_name};
 use pg::{OrRaise, Report};
@@ -13,7 +13,9 @@ use super::bounds::new_subpart;
 use crate::catalog::{ranges, registry};
 use crate::ddl::common::in_use::prepare_tables_for_ddl;
 use crate::schema_change::table_locks::lock_on_all_nodes;
-use crate::schema_change::{lock_ddl, send};
+use crate::schema_change::{lock_ddl, need_every_member, send};
+use crate::tables::references::{self, End};
+use crate::tables::unique;
 
 #[pg_extern(sql = false)]
 fn create_subpart(relid: pg_sys::Oid, snum: i32, partition_bound: Vec<Option<String>>) {
@@ -38,13 +40,14 @@ fn attach_subpart(
 ) {
     let relid = not_null(relid, "the table").or_raise();
     let snum = not_null(snum, "the number of the subpartition").or_raise();
-    attach(relid, snum, partition_bound.as_deref().map(range).transpose().or_raise()).or_raise();
+    attach(relid, snum, |level| partition_bound.map(|it| parse_bound(level, &it)).transpose())
+        .or_raise();
 }
 
 /// Makes an empty range.
 pub fn create(rel: pg_sys::Oid, number: i32, bounds: &[Option<String>]) -> Result<(), Report> {
-    let range = range(bounds)?;
     let (table, level) = begin(rel)?;
+    let bound = parse_bound(&level, bounds)?;
     let number = u32::try_from(number).map_err(|_| {
         Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
@@ -59,17 +62,25 @@ pub fn create(rel: pg_sys::Oid, number: i32, bounds: &[Option<String>]) -> Resul
         )
         .hint("Look at shardman.subparts."));
     }
-    apply_everywhere(table, SubpartChange::Create(new_subpart(rel, &level, number, &range)?))
+    lock_default(rel, &level)?;
+    apply_everywhere(table, SubpartChange::Create(new_subpart(rel, &level, number, &bound)?))
+}
+
+/// Prepares a new subpartition beside a default one, which every node has to search for rows of the new one.
+pub fn lock_default(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
+    if level.attached().all(|it| it.bound != SubpartBound::Default) {
+        return Ok(());
+    }
+    lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
+    need_every_member()
 }
 
 /// Drops a range with its rows.
 pub fn remove(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     let (table, level) = begin(rel)?;
     let subpart = existing(rel, &level, number)?;
-    if !subpart.is_detached {
-        lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
-    }
-    apply_everywhere(table, SubpartChange::Drop { number: subpart.number })
+    let drop = || apply_everywhere(table, SubpartChange::Drop { number: subpart.number });
+    if subpart.is_detached { drop() } else { take_out(rel, &level, subpart, drop) }
 }
 
 /// Takes a range out of the table.
@@ -79,26 +90,54 @@ pub fn detach(rel: pg_sys::Oid, number: i32) -> Result<(), Report> {
     if subpart.is_detached {
         return Err(wrong_state(rel, number, "is detached already"));
     }
-    lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
-    apply_everywhere(table, SubpartChange::Detach { number: subpart.number })
+    take_out(rel, &level, subpart, || {
+        apply_everywhere(table, SubpartChange::Detach { number: subpart.number })
+    })
 }
 
-/// Attaches a detached range, with its former bounds or with `range`.
-pub fn attach(rel: pg_sys::Oid, number: i32, range: Option<Range>) -> Result<(), Report> {
+/// Has `change` take a subpartition out of its table. No trigger fires for its rows, so keys between nodes follow here.
+fn take_out(
+    rel: pg_sys::Oid,
+    level: &SecondLevel,
+    subpart: &Subpart,
+    change: impl FnOnce() -> Result<(), Report>,
+) -> Result<(), Report> {
+    lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
+    change()?;
+    unique::forget_rows(rel, &level.column, &subpart.bound)?;
+    references::check_after_bulk_change(rel, End::Referenced)
+}
+
+/// Attaches a detached range, with its former bounds or with those that `bound` returns.
+pub fn attach(
+    rel: pg_sys::Oid,
+    number: i32,
+    bound: impl FnOnce(&SecondLevel) -> Result<Option<SubpartBound>, Report>,
+) -> Result<(), Report> {
     let (table, level) = begin(rel)?;
     let subpart = existing(rel, &level, number)?;
     if !subpart.is_detached {
         return Err(wrong_state(rel, number, "is not detached"));
     }
-    let range = range.unwrap_or_else(|| subpart.range.clone());
+    let bound = bound(&level)?.unwrap_or_else(|| subpart.bound.clone());
+    lock_default(rel, &level)?;
     apply_everywhere(
         table,
-        SubpartChange::Attach(new_subpart(rel, &level, subpart.number, &range)?),
-    )
+        SubpartChange::Attach(new_subpart(rel, &level, subpart.number, &bound)?),
+    )?;
+    unique::rebuild(rel)?;
+    references::check_after_bulk_change(rel, End::Referencing)
 }
 
-fn range(bounds: &[Option<String>]) -> Result<Range, Report> {
-    Range::requested(bounds).ok_or_else(|| {
+fn parse_bound(level: &SecondLevel, texts: &[Option<String>]) -> Result<SubpartBound, Report> {
+    SubpartBound::requested(texts, level.is_list).ok_or_else(|| {
+        if level.is_list {
+            return Report::new(
+                PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
+                "a list has at least one value",
+            )
+            .hint("Write ARRAY['north', 'east'], or ARRAY['default'] for all other values.");
+        }
         Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, "a range has two bounds")
             .hint("Write ARRAY['2026-01-01', '2026-02-01']; minvalue and maxvalue are bounds, too.")
     })

@@ -65,6 +65,9 @@ fn rule(
         )
         .detail(detail)
     };
+    if level.is_list {
+        return Err(refused("The table is partitioned by lists.".to_owned()));
+    }
     let wrong = Spi::get_one_with_args::<String>(
         "SELECT CASE
                 WHEN a.atttypid OPERATOR(pg_catalog.<>) ALL ('{date,timestamp,timestamptz}'::pg_catalog.regtype[])
@@ -89,7 +92,9 @@ fn rule(
     }
     let ahead = u32::try_from(ahead).ok().filter(|_| ahead <= MOST_AHEAD);
     let ahead = ahead.ok_or_else(|| refused(format!("There can be 0 to {MOST_AHEAD} ahead.")))?;
-    if let Some(last) = level.attached().find(|subpart| subpart.range.upper.is_none()) {
+    if let Some(last) =
+        level.attached().find(|subpart| subpart.bound.range().is_some_and(|it| it.upper.is_none()))
+    {
         return Err(refused(format!("Subpartition {} has no end.", last.number)));
     }
     let print = |interval: Interval| {

@@ -3,7 +3,7 @@
 #![allow(unsafe_code)]
 
 use cluster::ddl::SubpartChange;
-use cluster::sharding::{Range, Subpart};
+use cluster::sharding::{Range, SecondLevel, Subpart, SubpartBound};
 use pg::Report;
 use pg::guc::search_path;
 use pg::lists::cells;
@@ -54,7 +54,8 @@ pub unsafe fn create_partition(statement: *mut pg_sys::CreateStmt) -> Result<boo
             return Ok(true);
         }
         let number = level.subparts.iter().map(|it| it.number + 1).max().unwrap_or(0);
-        let subpart = new_subpart(rel, &level, number, &range_of(rel, create.partbound)?)?;
+        let subpart = new_subpart(rel, &level, number, &bound_of(rel, &level, create.partbound)?)?;
+        change::lock_default(rel, &level)?;
         change::apply_everywhere(
             table,
             SubpartChange::Create(Subpart { name: Some(name), ..subpart }),
@@ -81,9 +82,9 @@ pub unsafe fn alter_partition(statement: *mut pg_sys::AlterTableStmt) -> Result<
         match found {
             None => return Ok(false),
             Some((rel, number)) if partition.bound.is_null() => change::detach(rel, number)?,
-            Some((rel, number)) => {
-                change::attach(rel, number, Some(range_of(rel, partition.bound)?))?
-            }
+            Some((rel, number)) => change::attach(rel, number, |level| {
+                bound_of(rel, level, partition.bound).map(Some)
+            })?,
         }
     }
     Ok(true)
@@ -222,17 +223,33 @@ unsafe fn named(name: *mut RangeVar) -> Result<Vec<(Oid, i32)>, Report> {
 }
 
 /// SAFETY: a valid bound, as the grammar makes it, for the table `rel`, which has ranges.
-unsafe fn range_of(rel: Oid, bound: *mut pg_sys::PartitionBoundSpec) -> Result<Range, Report> {
-    // SAFETY: `bound` is valid; its lists hold expressions, and are empty unless it is a range.
+unsafe fn bound_of(
+    rel: Oid,
+    level: &SecondLevel,
+    bound: *mut pg_sys::PartitionBoundSpec,
+) -> Result<SubpartBound, Report> {
+    // SAFETY: `bound` is valid; its lists hold expressions, and those of other strategies are empty.
     unsafe {
+        if (*bound).is_default {
+            return Ok(SubpartBound::Default);
+        }
+        if level.is_list {
+            let values = cells((*bound).listdatums).map(|it| evaluated(rel, &level.column, it));
+            let values = values.collect::<Result<Vec<_>, _>>()?;
+            return if values.is_empty() {
+                Err(only_bounds())
+            } else {
+                Ok(SubpartBound::List(values))
+            };
+        }
         let one = |list, open| match cells::<Node>(list).collect::<Vec<_>>()[..] {
             [value] => value_of(rel, value, open),
             _ => Err(only_bounds()),
         };
-        Ok(Range {
+        Ok(SubpartBound::Range(Range {
             lower: one((*bound).lowerdatums, "minvalue")?,
             upper: one((*bound).upperdatums, "maxvalue")?,
-        })
+        }))
     }
 }
 
@@ -255,7 +272,7 @@ unsafe fn value_of(rel: Oid, value: *mut Node, open: &str) -> Result<Option<Stri
 
 fn only_bounds() -> Report {
     Report::not_supported(
-        "a partition of a sharded table has two bounds, and all else from the table",
+        "a partition of a sharded table has its range or list, and all else from the table",
     )
-    .hint("Write PARTITION OF table FOR VALUES FROM (…) TO (…), in the table's schema.")
+    .hint("Write PARTITION OF table FOR VALUES FROM (…) TO (…), FOR VALUES IN (…) or DEFAULT, as the table is partitioned, in the table's schema.")
 }

@@ -134,7 +134,7 @@ fn noted_columns(table: pg_sys::Oid, changes: pg_sys::Oid) -> Result<Vec<u32>, R
     Ok(columns.unwrap_or_default().into_iter().map(i32::cast_unsigned).collect())
 }
 
-/// A partition on this node.
+/// A partition on this node, or a range of one.
 struct Leaf {
     rel: pg_sys::Oid,
     number: PartitionNumber,
@@ -152,7 +152,7 @@ fn leaves_here(table: pg_sys::Oid) -> Result<Vec<Leaf>, Report> {
         &[table.into()],
     )?;
     let leaves = found.into_iter().filter_map(|(rel, name, is_watched)| {
-        Some(Leaf { rel, number: LeafName::parse(&name)?.partition, is_watched })
+        Some(Leaf { rel, number: LeafName::parse_any(&name)?.0.partition, is_watched })
     });
     Ok(leaves.collect())
 }

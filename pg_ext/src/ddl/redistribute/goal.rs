@@ -2,6 +2,7 @@
 
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Present, Redistribution};
+use cluster::metadata::LogVersion;
 use cluster::redistribution::Wanted;
 use cluster::sharding::{
     LEAF_SCHEMA, Layout, MAX_PARTITIONS, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
@@ -12,11 +13,12 @@ use pg::{Report, syscache};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use crate::catalog::{ShardedTable, queries, registry, replica_levels};
+use crate::catalog::{ShardedTable, queries, ranges, registry, replica_levels};
 use crate::ddl::common::distributed_schemas;
 use crate::ddl::common::in_use::changes_in;
 use crate::ddl::common::placement::{check_pins, pins};
 use crate::node::identity::my_identity;
+use crate::node::serving::needs_version;
 use crate::partitions::lookup::role_name;
 
 /// The table that is named, if it is a sharded one that is still there.
@@ -46,6 +48,27 @@ pub fn affected_tables(wanted: &Redistribution) -> Result<Vec<pg_sys::Oid>, Repo
 /// Whether a table is in a distributed schema.
 pub fn is_in_distributed_schema(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(distributed_schemas::find_home(syscache::schema_of(rel))?.is_some())
+}
+
+/// Refuses a table whose ranges the new one could not have.
+pub fn check_ranges(rel: pg_sys::Oid, goal: &Goal) -> Result<(), Report> {
+    let Some(level) = ranges::of_relation(rel)? else { return Ok(()) };
+    if matches!(goal, Goal::Ordinary(_) | Goal::Replicated) {
+        return Err(refused(
+            rel,
+            "Its partitions are divided into ranges.",
+            "Create another table, and copy the rows with INSERT … SELECT.",
+        ));
+    }
+    if level.subparts.iter().any(|it| it.is_detached) {
+        return Err(refused(
+            rel,
+            "The rows of its detached subpartitions would be lost.",
+            "Use shardman.attach_subpart() or shardman.drop_subpart() first.",
+        ));
+    }
+    // Earlier releases would capture no changes of ranges.
+    needs_version(LogVersion(3), "redistributing a table with subpartitions")
 }
 
 /// The new partitions, if they come of the present ones by splitting or merging.
@@ -106,6 +129,12 @@ pub fn options<'a>(
         }
         let keys = wanted.distributed_by.clone().unwrap_or_else(|| definition.distributed_by());
         let mut options = vec![format!("distributed_by = {}", quote_literal(keys))];
+        options.extend(
+            definition
+                .second_level
+                .iter()
+                .map(|it| format!("partition_by = {}", quote_literal(it.key()))),
+        );
         match &first {
             Some(first) => options.push(format!("colocate_with = {}", quote_literal(first))),
             None => {

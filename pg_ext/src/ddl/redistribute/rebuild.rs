@@ -1,28 +1,32 @@
 //! Rebuilds tables in a schema of their own, and then replaces the present ones with them.
 
 use cluster::TableId;
-use cluster::ddl::TableLock;
+use cluster::ddl::{SubpartChange, TableLock};
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{Goal, Redistribution};
 use cluster::redistribution::{RebuildPlan, plan_rebuild, redirect_views, without_validation};
-use cluster::sharding::TableDefinition;
+use cluster::sharding::{SecondLevel, TableDefinition};
 use pg::relation::{check_owner, qualified_name};
-use pg::{Report, rows};
+use pg::rows::Required;
+use pg::{Report, rows, syscache};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
-use super::goal::{affected_tables, is_in_distributed_schema, layout, options, refused};
+use super::goal::{
+    affected_tables, check_ranges, is_in_distributed_schema, layout, options, refused,
+};
 use crate::catalog::grantors::sets_grantors;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::printed::as_printed;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{
     ActingAs, definition_of, future_definition_of_sequence, note_changed_placement,
-    owned_sequences, queries, read_definition, registry,
+    owned_sequences, queries, ranges, read_definition, registry,
 };
 use crate::ddl::common::conversion::storage_of;
 use crate::ddl::common::dependents;
 use crate::ddl::common::next_layout::NextLayout;
+use crate::ddl::ranges::apply_everywhere;
 use crate::ddl::sequences::options::share_used_sequences;
 use crate::ddl::tablespace::is_on_every_node;
 use crate::partitions::created_leaf;
@@ -63,6 +67,7 @@ impl<'a> Rebuild<'a> {
                     "Give them one owner for the time being, with ALTER TABLE … OWNER TO.",
                 ));
             }
+            check_ranges(rel, &wanted.goal)?;
             if is_in_distributed_schema(rel)? {
                 return Err(refused(
                     rel,
@@ -119,13 +124,6 @@ impl<'a> Rebuild<'a> {
         let mut wanted = options(self.wanted, &self.schema);
         let describe = |rel: &pg_sys::Oid| {
             let mut definition = definition(*rel)?;
-            if definition.second_level.is_some() {
-                return Err(refused(
-                    *rel,
-                    "Its partitions are divided into ranges.",
-                    "Create another table, and copy the rows with INSERT … SELECT.",
-                ));
-            }
             unique::leave_out_triggers(*rel, &mut definition)?;
             if let Goal::Indexed(index) = &self.wanted.goal {
                 let name = index.name.as_deref().map(quote_identifier).unwrap_or_default();
@@ -196,7 +194,24 @@ impl<'a> Rebuild<'a> {
         let made = self.describe()?;
         let _layout = NextLayout::set(layout(self.wanted)?);
         made.iter().flat_map(|it| &it.create).try_for_each(|sql| run(sql))?;
+        self.change_new_ranges(|level| {
+            level.subparts.into_iter().map(SubpartChange::Create).collect()
+        })?;
         Ok(made)
+    }
+
+    /// Changes the ranges of the new tables according to those of the present ones.
+    fn change_new_ranges(
+        &self,
+        changes: impl Fn(SecondLevel) -> Vec<SubpartChange>,
+    ) -> Result<(), Report> {
+        for rel in &self.rels {
+            let Some(level) = ranges::of_relation(*rel)? else { continue };
+            let new = find_relation(&self.schema, &syscache::relation_name(*rel))?;
+            let new = registry()?.managed_id(new).required("the new table")?;
+            changes(level).into_iter().try_for_each(|change| apply_everywhere(new, change))?;
+        }
+        Ok(())
     }
 
     /// The colocation groups of the tables that have these names.
@@ -240,6 +255,8 @@ impl<'a> Rebuild<'a> {
         };
         dependents::refuse_dependents(self.rels.clone(), true)?;
         dependents::refuse_on_other_nodes(&self.rels)?;
+        // Until now, a rule must not change the ranges of a new table.
+        self.change_new_ranges(|level| vec![SubpartChange::Retain(level.retention)])?;
         let referencing = dependents::referencing(self.rels.clone())?;
         referencing.iter().try_for_each(|key| run(&key.drop))?;
         each(|it| &it.release)?;

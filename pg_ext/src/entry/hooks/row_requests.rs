@@ -36,7 +36,7 @@ pub unsafe fn follow_comments(statement: *mut pg_sys::QueryDesc) {
         let text = CStr::from_ptr((*statement).sourceText).to_bytes();
         let via_parent = text.strip_prefix(VIA_PARENT.as_bytes());
         if via_parent.is_some() {
-            // Only a partition without ranges can be referenced.
+            // Only a partition without ranges has PostgreSQL's own actions.
             built_in::disable_actions((*node).resultRelInfo);
         }
         if (*statement).operation != CmdType::CMD_DELETE

@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 use super::key::{End, PG_CONSTRAINT, key_of};
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::ranges::has_ranges;
 use crate::catalog::{ActingAs, queries};
 
 /// A trigger that has to be created.
@@ -31,10 +32,14 @@ struct WantedTrigger {
 
 /// Creates or updates our triggers for a constraint. PostgreSQL's own triggers have been removed.
 pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
-    let is_possible = queries::look_up_pinned::<bool>(
-        "SELECT to_regproc('shardman.keep_reference') IS NOT NULL",
-        &[],
-    )?;
+    // Ranges get triggers from the release on that has `describe_ranges`.
+    let needed = if check_ranges(constraint)? {
+        "shardman.describe_ranges"
+    } else {
+        "shardman.keep_reference"
+    };
+    let is_possible =
+        queries::look_up_pinned::<bool>("SELECT to_regproc($1) IS NOT NULL", &[needed.into()])?;
     if is_possible != Some(true) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -62,6 +67,45 @@ pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
         create(constraint, &due);
     }
     Ok(())
+}
+
+/// Whether a table of a foreign key has ranges. Refuses such a key if it is deferrable: at the commit, a node could not
+/// tell for which rows of a range the coordinator has fired the triggers.
+fn check_ranges(constraint: Oid) -> Result<bool, Report> {
+    let rows = queries::read_latest(
+        PG_CONSTRAINT,
+        "SELECT pg_catalog.unnest(ARRAY[conrelid, confrelid]), conname, condeferrable
+         FROM pg_catalog.pg_constraint WHERE oid OPERATOR(pg_catalog.=) $1",
+        &[constraint.into()],
+    )?;
+    for (rel, name, is_deferrable) in parse_all::<(Oid, String, bool)>(&rows)? {
+        if !has_ranges(rel)? {
+            continue;
+        }
+        if !is_deferrable {
+            return Ok(true);
+        }
+        return Err(Report::not_supported(format!("foreign key \"{name}\" cannot be deferrable"))
+            .detail(format!(
+                "Table {} has subpartitions, and the key is checked between nodes.",
+                printed_name(rel)
+            ))
+            .hint("Declare the key NOT DEFERRABLE."));
+    }
+    Ok(false)
+}
+
+/// Drops our triggers from a range that has been detached, whose rows no longer count for any key.
+pub fn drop_triggers_of(range: &str) -> Result<(), Report> {
+    let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
+    let names = queries::look_up_pinned::<Vec<String>>("SELECT array_agg(quote_ident(tgname)) FROM pg_trigger
+         WHERE tgrelid = $1::regclass AND tgfoid = ANY ('{shardman.keep_reference, shardman.keep_referenced}'::regproc[])",
+        &[range.into()],
+    )?;
+    names
+        .iter()
+        .flatten()
+        .try_for_each(|name| Ok(Spi::run(&format!("DROP TRIGGER {name} ON {range}"))?))
 }
 
 /// PostgreSQL forgets the pending events of a trigger that is dropped, so their rows would never be checked.
@@ -150,7 +194,7 @@ pub fn update_all_triggers() -> Result<(), Report> {
 }
 
 /// The constraints that our triggers enforce: those of one table, or all.
-fn enforced_constraints(rel: Option<Oid>) -> Result<Vec<Oid>, Report> {
+pub fn enforced_constraints(rel: Option<Oid>) -> Result<Vec<Oid>, Report> {
     let rows = queries::read_latest(
         pg_sys::TriggerRelationId,
         "SELECT DISTINCT t.tgconstraint FROM pg_catalog.pg_trigger AS t

@@ -32,15 +32,18 @@ mod violation;
 use crate::txn::statement_snapshot;
 
 pub use colocated::ColocatedActions;
-pub use create::{create_triggers, has_cross_node_key, update_all_triggers, update_triggers};
+pub use create::{
+    create_triggers, drop_triggers_of, has_cross_node_key, update_all_triggers, update_triggers,
+};
 pub use enforcement::{enforce_pending, is_acting};
+pub use key::End;
 pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use scope::{
     has_deferrable_index, has_keys_on_nodes, key_against_moves, key_with_action_on,
-    restore_triggers, stays_on_a_node,
+    range_column_under_keys, restore_triggers, stays_on_a_node,
 };
 pub use trigger::record_move;
-pub use validation::check_new;
+pub use validation::{check_after_bulk_change, check_new};
 pub use violation::add_violation_fields;
 
 /// Registers what foreign keys need; once, at load.

@@ -10,7 +10,7 @@ use super::cache::{Cache, get_or_load};
 use super::create::create_triggers;
 use super::key::PG_CONSTRAINT;
 use crate::catalog::distribution_key::key_columns;
-use crate::catalog::{queries, registry};
+use crate::catalog::{database, queries, ranges, registry};
 
 /// Whether a new foreign key of the parent `rel` only relates rows of one node, whatever its actions do. PostgreSQL
 /// then enforces it on each node. That is always so for references to replicated tables.
@@ -22,6 +22,10 @@ pub fn stays_on_a_node(
     let registry = registry()?;
     let (own, other) = (registry.table_of(rel), registry.table_of(referenced));
     let (Some(own), Some(other)) = (own, other) else { return Ok(true) };
+    // To PostgreSQL's own triggers, a row that changes its range may be a deleted one.
+    if ranges::has_ranges(referenced)? {
+        return Ok(false);
+    }
     if own.group_id != other.group_id || key_columns(own)?.is_empty() {
         return Ok(own.group_id == other.group_id);
     }
@@ -75,6 +79,18 @@ pub fn has_keys_on_nodes(rel: pg_sys::Oid) -> Result<bool, Report> {
            AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid)
          LIMIT 1";
     Ok(first_key(rel, query)?.is_some())
+}
+
+/// The column of a table's ranges, if it has ranges and our triggers enforce a foreign or unique key of it.
+pub fn range_column_under_keys(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
+    let query = "SELECT a.attname FROM shardman.second_level AS l
+              JOIN shardman.sharded_table AS t ON t.table_id OPERATOR(pg_catalog.=) l.table_id
+              JOIN pg_catalog.pg_attribute AS a ON a.attrelid OPERATOR(pg_catalog.=) t.rel AND a.attnum OPERATOR(pg_catalog.=) l.attnum
+              JOIN pg_catalog.pg_trigger AS g ON g.tgrelid OPERATOR(pg_catalog.=) t.rel
+         WHERE t.rel OPERATOR(pg_catalog.=) $1 AND g.tgfoid OPERATOR(pg_catalog.=) ANY (
+                   '{shardman.keep_reference, shardman.keep_referenced, shardman.keep_unique}'::pg_catalog.regproc[])
+         LIMIT 1";
+    if database::is_upgraded() { first_key(rel, query) } else { Ok(None) }
 }
 
 /// Whether a table has a deferrable primary key, unique key or exclusion constraint.

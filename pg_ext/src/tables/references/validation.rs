@@ -4,16 +4,20 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use cluster::identifier::quote_identifier;
+use cluster::metadata::LogVersion;
 use pg::Report;
-use pg::relation::{owner_of, qualified_name};
+use pg::relation::{owner_of, printed_name, qualified_name};
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
 
+use super::create::enforced_constraints;
 use super::enforcement::check_references;
 use super::key::{End, ForeignKey, key_of};
 use super::lookup::{Values, without_nulls};
 use super::violation::mixed_nulls;
+use crate::catalog::ranges::has_ranges;
 use crate::catalog::{ActingAs, queries};
+use crate::node::serving::needs_version;
 use crate::tables::portable::print;
 use crate::txn::statement_snapshot::{LatestHere, with_latest_rows};
 
@@ -35,7 +39,44 @@ pub fn check_new(rel: Oid, names: &[String]) -> Result<(), Report> {
     for constraint in keys.into_iter().flatten() {
         let key = key_of(constraint)?;
         let tables = [key.rel(End::Referencing), key.rel(End::Referenced)];
+        if has_ranges(tables[0])? || has_ranges(tables[1])? {
+            needs_version(
+                LogVersion(3),
+                "a foreign key between nodes of a table with subpartitions",
+            )?;
+        }
         with_latest_rows(&tables, || check_rows(&key))?;
+    }
+    Ok(())
+}
+
+/// Validates the keys at whose `end` a table is, after rows have come or gone without firing triggers.
+pub fn check_after_bulk_change(rel: Oid, end: End) -> Result<(), Report> {
+    let _latest = LatestHere::begin();
+    for constraint in enforced_constraints(Some(rel))? {
+        let key = key_of(constraint)?;
+        if key.rel(end) != rel {
+            continue;
+        }
+        let tables = [key.rel(End::Referencing), key.rel(End::Referenced)];
+        {
+            let _acting = ActingAs::owner_of_the_catalogs();
+            for table in tables.map(qualified_name) {
+                Spi::run(&format!("LOCK TABLE {table} IN SHARE ROW EXCLUSIVE MODE"))?;
+            }
+        }
+        with_latest_rows(&tables, || check_rows(&key)).map_err(|mut report| {
+            if end != End::Referenced
+                || report.code != PgSqlErrorCode::ERRCODE_FOREIGN_KEY_VIOLATION
+            {
+                return report;
+            }
+            let (table, name) = (printed_name(rel), &key.name);
+            report.message = format!(
+                "removing a subpartition of {table} violates foreign key constraint \"{name}\""
+            );
+            report.hint("Delete or change the referencing rows first.")
+        })?;
     }
     Ok(())
 }

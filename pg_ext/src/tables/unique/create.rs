@@ -3,11 +3,12 @@
 use std::cell::Cell;
 
 use cluster::identifier::quote_identifier;
-use cluster::sharding::TableDefinition;
+use cluster::metadata::LogVersion;
+use cluster::sharding::{SubpartBound, TableDefinition};
 use pg::relation::{owner_of, qualified_name};
 use pg::rows::{Required, parse, parse_all};
 use pg::strings::text_of;
-use pg::{Report, syscache};
+use pg::{Report, syscache, transaction};
 use pgrx::PgRelation;
 use pgrx::pg_sys::Oid;
 use pgrx::prelude::*;
@@ -18,6 +19,7 @@ use super::key::{Column, Key, SCHEMA, as_owner, keys_of};
 use crate::catalog::key_types::{check_key_collation, check_key_type};
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, queries, ranges, registry, replica_levels};
+use crate::node::serving::needs_version;
 use crate::partitions::created_leaf::without_default_rights;
 use crate::schema_change;
 use crate::schema_change::cutover_record::record_cutover;
@@ -174,10 +176,13 @@ pub fn enforce_new_keys(rel: Oid) -> Result<(), Report> {
 fn check(key: &Key, obstacle: Option<String>) -> Result<(), Report> {
     let nested = key.columns.iter().any(|column| may_hold_domains(column.type_oid));
     let nested = nested.then(|| "It or the distribution columns have a composite type, or an array or range of a domain.".to_owned());
-    // A range comes and goes with its rows, which no trigger sees.
-    let ranges = ranges::has_ranges(key.rel)?
-        .then(|| "The table's partitions are divided into ranges.".to_owned());
-    let Some(why) = obstacle.or(nested).or(ranges) else { return Ok(()) };
+    if ranges::has_ranges(key.rel)? {
+        needs_version(
+            LogVersion(3),
+            "a unique key without the distribution columns of a table with subpartitions",
+        )?;
+    }
+    let Some(why) = obstacle.or(nested) else { return Ok(()) };
     Err(Report::not_supported(format!(
         "unique key \"{}\" must include all distribution columns",
         key.name()
@@ -313,13 +318,42 @@ fn fill(key: &Key) -> Result<(), Report> {
 
 /// Rebuilds the tables of a table's keys from its rows. None of these tables may lack a partition.
 pub fn rebuild(rel: Oid) -> Result<(), Report> {
-    for key in keys_of(rel)? {
-        schema_change::note_other_work();
-        run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", qualified_name(rel)))?;
-        run(&format!("TRUNCATE {}", key.kept_in))?;
-        with_latest_rows(&[rel], || fill(&key))?;
-    }
-    Ok(())
+    flush::flush_table(rel)?;
+    keys_of(rel)?.iter().try_for_each(|key| refill(key))
+}
+
+fn refill(key: &Key) -> Result<(), Report> {
+    schema_change::note_other_work();
+    run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", qualified_name(key.rel)))?;
+    run(&format!("TRUNCATE {}", key.kept_in))?;
+    with_latest_rows(&[key.rel], || fill(key))
+}
+
+/// Removes the entries of a subpartition that has left its table. Every key has the `column` of its bound.
+pub fn forget_rows(rel: Oid, column: &str, bound: &SubpartBound) -> Result<(), Report> {
+    flush::flush_table(rel)?;
+    let number = syscache::column_number(rel, column);
+    // An older snapshot would miss entries.
+    let range = bound.range().filter(|_| transaction::isolation() < pg_sys::XACT_REPEATABLE_READ);
+    // For other types, the built-in `<` need not be the order of the ranges.
+    let is_ordered = |it: &Column| {
+        it.number == number
+            && it.collation == pg_sys::InvalidOid
+            && it.type_oid.to_u32() < pg_sys::FirstNormalObjectId
+    };
+    keys_of(rel)?.iter().try_for_each(|key| {
+        let Some((range, at)) = range.zip(key.columns[..key.width].iter().position(is_ordered))
+        else {
+            return refill(key);
+        };
+        // A writer of the table may not have committed its entries on all nodes yet.
+        run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", key.kept_in))?;
+        run(&format!(
+            "DELETE FROM {} WHERE {}",
+            key.kept_in,
+            range.condition(&format!("k{}", at + 1))
+        ))
+    })
 }
 
 /// Empties the table `kept_in` of a key after a TRUNCATE of `rel`. Triggers that have fired earlier may have

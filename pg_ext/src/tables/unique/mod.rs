@@ -30,8 +30,8 @@ pub use changes::{at_subtransaction, at_transaction, has_pending_changes, leave_
 pub use claims::is_arbitrating;
 pub use conflict::arbitrate_row;
 pub use create::{
-    computes_key_from, drop_keys, enforce_new_keys, has_keys, leave_out_triggers, rebuild,
-    rebuild_after_truncate, tables_of_keys,
+    computes_key_from, drop_keys, enforce_new_keys, forget_rows, has_keys, leave_out_triggers,
+    rebuild, rebuild_after_truncate, tables_of_keys,
 };
 pub use flush::{
     end_statement, flush_statement, is_writing, rewrite_constraint_names, set_constraints,

@@ -12,7 +12,7 @@ use pgrx::pg_sys::{self, CmdType, List, Query, TargetEntry};
 
 use crate::catalog::distribution_key::key_columns;
 use crate::catalog::registry;
-use crate::tables::unique;
+use crate::tables::{references, unique};
 
 /// The junk column that marks a write via the parent. It holds the old row, or nothing of use for an INSERT.
 pub const OLD_ROW: &CStr = c"shardman_old_row";
@@ -122,7 +122,8 @@ unsafe fn sharded_writes(query: *mut Query) -> Result<Vec<*mut Query>, Report> {
     Ok(found)
 }
 
-/// Whether one part of a statement, or a BEFORE trigger of it, may give a row other distribution columns.
+/// Whether one part of a statement, or a BEFORE trigger of it, may give a row other distribution columns. The same
+/// goes for putting a row into a range under a key between nodes, since a node cannot report rows that it routes itself.
 ///
 /// # Safety
 /// `part` is a valid query that writes a table.
@@ -141,7 +142,17 @@ pub unsafe fn is_required_by(part: *mut Query) -> Result<bool, Report> {
             (command, Some(clause)) => (vec![command, CmdType::CMD_UPDATE], clause.onConflictSet),
             (command, None) => (vec![command], null_mut()),
         };
-        let key = registry()?.table_of(rel).map(key_columns).transpose()?.unwrap_or_default();
+        let mut key = registry()?.table_of(rel).map(key_columns).transpose()?.unwrap_or_default();
+        if let Some(column) = references::range_column_under_keys(rel)? {
+            let table = pgrx::PgRelation::open(rel);
+            // The text of a trigger need not show that it changes the column.
+            if (*part).commandType != CmdType::CMD_UPDATE
+                || table.trigdesc.as_ref().is_some_and(|it| it.trig_update_before_row)
+            {
+                return Ok(true);
+            }
+            key.push(column);
+        }
         let is_assigned = |name: &String| {
             let number = syscache::column_number(rel, name);
             // Many programs have DO UPDATE assign all columns from EXCLUDED, whose key equals the row's.

@@ -220,7 +220,10 @@ impl Target {
                 }
             };
             if result == TM_Ok {
-                if from != to && conflict_action(self.writing.node) == ONCONFLICT_UPDATE {
+                if from != to
+                    && self.writing.returns_system_columns
+                    && conflict_action(self.writing.node) == ONCONFLICT_UPDATE
+                {
                     // Applications tell an updated row from an inserted one by the lock that `xmax` shows.
                     let header = (*pg_sys::ExecFetchSlotHeapTuple(new, true, null_mut())).t_data;
                     (*header).t_choice.t_heap.t_xmax = pg_sys::GetCurrentTransactionId();

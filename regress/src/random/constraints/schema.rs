@@ -43,12 +43,21 @@ const FIRST_TRIGGERS: [(&str, &str); 4] = [
     ("TRIGGER gone AFTER DELETE", "REFERENCING OLD TABLE AS seen EXECUTE FUNCTION note_rows()"),
 ];
 
+const SUBPARTITIONS: [&str; 2] = [
+    ", partition_by = 'n', partition_bounds = '{{minvalue,2},{2,5000},{5000,maxvalue}}'",
+    ", partition_by = 'LIST (n)', partition_bounds = '{{1,1002},{default}}'",
+];
+
 /// The statements that create and fill the tables, each with what follows it on a cluster.
 pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
     let mut all = vec![(
         "CREATE TABLE trail (what text)".to_owned(),
         " WITH (distributed_by = 'what', num_parts = 1)".to_owned(),
     )];
+    // With subpartitions, each unique key has their column, and neither foreign keys nor triggers are deferrable.
+    let has_ranges = prng.one_in(3);
+    let (unique, ranges) =
+        if has_ranges { ("code, n", *prng.pick(&SUBPARTITIONS)) } else { ("code", "") };
     for (at, table) in TABLES.iter().enumerate() {
         let options = match prng.below(6) {
             _ if at == 0 => "distributed_by = 'k', num_parts = 4",
@@ -56,18 +65,19 @@ pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
             1 => "distributed_by = 'code', num_parts = 3",
             _ => "distributed_by = 'k', colocate_with = 'ca'",
         };
-        let is_by_code = prng.one_in(4);
-        let reference = (at > 0).then(|| foreign_key(TABLES[prng.below(at)], is_by_code, prng));
+        let is_by_code = prng.one_in(4) && !has_ranges;
+        let reference =
+            (at > 0).then(|| foreign_key(TABLES[prng.below(at)], is_by_code, !has_ranges, prng));
         // The last table is not referenced, so its key may be deferrable.
         let timing =
             if at == 3 { prng.pick(&["", "DEFERRABLE", "INITIALLY DEFERRED"]) } else { "" };
         all.push((
             format!(
-                "CREATE TABLE {table} (k int DEFAULT 1, n int, code int UNIQUE, up int DEFAULT 1, v int CHECK (v < 90),
-                    twice int GENERATED ALWAYS AS (k * 2) STORED, UNIQUE (k, n) {timing}{})",
+                "CREATE TABLE {table} (k int DEFAULT 1, n int, code int, up int DEFAULT 1, v int CHECK (v < 90),
+                    twice int GENERATED ALWAYS AS (k * 2) STORED, CONSTRAINT {table}_code UNIQUE ({unique}), UNIQUE (k, n) {timing}{})",
                 reference.unwrap_or_default()
             ),
-            format!(" WITH ({options})"),
+            format!(" WITH ({options}{ranges})"),
         ));
         let up = if is_by_code { "i" } else { "1" };
         let mut rest = vec![format!(
@@ -77,7 +87,9 @@ pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
         let triggers = ROW_TRIGGERS.iter().chain(FIRST_TRIGGERS.iter().filter(|_| at == 0));
         rest.extend(
             triggers
-                .filter(|_| prng.one_in(4))
+                .filter(|(head, _)| {
+                    prng.one_in(4) && !(has_ranges && head.starts_with("CONSTRAINT"))
+                })
                 .map(|(head, tail)| format!("CREATE {head} ON {table} {tail}")),
         );
         all.extend(rest.into_iter().map(|sql| (sql, String::new())));
@@ -85,7 +97,7 @@ pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
     all
 }
 
-fn foreign_key(referenced: &str, is_by_code: bool, prng: &mut Prng) -> String {
+fn foreign_key(referenced: &str, is_by_code: bool, may_defer: bool, prng: &mut Prng) -> String {
     let (own, theirs) = if is_by_code { ("up", "code") } else { ("k, up", "k, n") };
     let on_update = prng.pick(&[
         "CASCADE",
@@ -99,7 +111,8 @@ fn foreign_key(referenced: &str, is_by_code: bool, prng: &mut Prng) -> String {
     ]);
     let on_delete =
         prng.pick(&["CASCADE", "CASCADE", "NO ACTION", "RESTRICT", "SET NULL", "SET NULL (up)"]);
-    let timing = prng.pick(&["", "", "DEFERRABLE", "INITIALLY DEFERRED"]);
+    let timing =
+        if may_defer { prng.pick(&["", "", "DEFERRABLE", "INITIALLY DEFERRED"]) } else { "" };
     format!(
         ", FOREIGN KEY ({own}) REFERENCES {referenced} ({theirs}) ON UPDATE {on_update} ON DELETE {on_delete} {timing}"
     )

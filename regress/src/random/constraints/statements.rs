@@ -17,7 +17,7 @@ fn statement(prng: &mut Prng, step: usize) -> String {
     let returning = *prng.pick(&["", " RETURNING t.*"]);
     let new = format!("({k}, {step}, {step}, 1, {})", prng.pick(&[0, 0, -5]));
     let set = assignment(prng, step);
-    match prng.below(14) {
+    match prng.below(17) {
         0 => (*prng.pick(&["SAVEPOINT s", "ROLLBACK TO s"])).to_owned(),
         1 => format!("SET CONSTRAINTS ALL {}", prng.pick(&["DEFERRED", "IMMEDIATE"])),
         2 if prng.one_in(2) => format!("INSERT INTO {table} AS t VALUES {new}{returning}"),
@@ -34,6 +34,20 @@ fn statement(prng: &mut Prng, step: usize) -> String {
             1 + prng.below(4),
             prng.pick(&["DELETE", "DO NOTHING"])
         ),
+        10..=12 => {
+            // The last table's other key may be deferrable.
+            let (arbiter, columns) = match table == TABLES[3] || prng.one_in(2) {
+                true => (format!("ON CONSTRAINT {table}_code"), format!("k + {step}, n, code")),
+                false => ("(k, n)".to_owned(), format!("k, n, code + {step}")),
+            };
+            let action = match prng.below(5) {
+                0 => "NOTHING".to_owned(),
+                1 => "UPDATE SET k = excluded.k, v = excluded.v".to_owned(),
+                _ => format!("UPDATE SET {set} WHERE {}", condition(prng)),
+            };
+            format!("INSERT INTO {table} AS t SELECT {columns}, up, 0 FROM {table} AS t WHERE {rows} AND k > 0 UNION ALL VALUES {new}
+                         ON CONFLICT {arbiter} DO {action}{returning}")
+        }
         _ => format!("UPDATE {table} AS t SET {set} WHERE {rows}{returning}"),
     }
 }
