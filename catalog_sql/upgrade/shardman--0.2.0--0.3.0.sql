@@ -261,6 +261,25 @@ AS $$
                   AND NOT (b.body ~ 'to_ts|\mts_|@@'
                            AND EXISTS (SELECT FROM pg_ts_config WHERE oid >= 16384 UNION ALL SELECT FROM pg_ts_dict WHERE oid >= 16384)))
         UNION ALL
+        -- These are STABLE only because of settings that go with each statement, or of a dictionary.
+        SELECT 'pg_proc'::regclass, p.oid, concat_ws(' ', p.prosrc, p.proisstrict, p.proconfig, p.proowner::regrole, p.proacl, y.dictinitoption)
+        FROM object AS o JOIN pg_proc AS p ON p.oid = o.function
+             LEFT JOIN pg_ts_dict AS y ON p.prosrc = 'unaccent_dict' AND y.dictnamespace = p.pronamespace AND y.dictname = 'unaccent'
+        WHERE p.provolatile = 's'
+          AND (p.probin ~ '\mpg_trgm$' AND p.prosrc ~ 'similarity.*_op$' OR p.probin ~ '\munaccent$' AND p.pronargs = 1)
+        UNION ALL
+        -- An extension's aggregate, unless its state could hold the OID of an argument's type.
+        SELECT 'pg_proc'::regclass, p.oid, concat_ws(' ', p.proowner::regrole, p.proacl, a.agginitval, s.sources)
+        FROM object AS o JOIN pg_proc AS p ON p.oid = o.function JOIN pg_aggregate AS a ON a.aggfnoid = p.oid
+             JOIN pg_depend AS e ON e.classid = p.tableoid AND e.objid = p.oid AND e.deptype = 'e',
+             LATERAL (SELECT string_agg(f.prosrc, ' ' ORDER BY f.prosrc COLLATE "C"),
+                             bool_and(f.provolatile = 'i' AND l.lanname IN ('internal', 'c')
+                                      OR l.lanname = 'c' AND f.probin ~ '\mhll$')
+                      FROM pg_proc AS f JOIN pg_language AS l ON l.oid = f.prolang
+                      WHERE f.oid IN (a.aggtransfn, a.aggfinalfn, a.aggcombinefn, a.aggserialfn, a.aggdeserialfn,
+                                      a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn)) AS s(sources, are_immutable)
+        WHERE s.are_immutable AND NOT EXISTS (SELECT FROM pg_type AS t WHERE t.oid = ANY (p.proargtypes) AND t.typtype <> 'b')
+        UNION ALL
         SELECT 'pg_type'::regclass, t.oid,
                concat_ws(' ', t.typtype, t.typowner::regrole, t.typacl, CASE t.typtype
                    WHEN 'e' THEN (SELECT string_agg(quote_literal(e.enumlabel), ' ' ORDER BY e.enumsortorder) FROM pg_enum AS e WHERE e.enumtypid = t.oid)

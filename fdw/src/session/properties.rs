@@ -102,6 +102,9 @@ const ALWAYS_FORWARDED: [&CStr; 9] = [
     c"lock_timeout",
 ];
 
+/// The same goes for the thresholds of `pg_trgm`, whose operators run on other nodes.
+const ALWAYS_FORWARDED_PREFIX: &CStr = c"pg_trgm.";
+
 /// The last result of [`opening_statement`], and the inputs that it was built from.
 struct Forwarded {
     user: pg_sys::Oid,
@@ -259,6 +262,7 @@ fn all_forwarded(mut see: impl FnMut(Variable) -> bool) -> bool {
             } else {
                 // RESET leaves it empty, where it would be unknown otherwise.
                 known.always_forwarded.contains(&variable)
+                    || variable.has_prefix(ALWAYS_FORWARDED_PREFIX)
                     || variable.is_placeholder() && !is_ours(variable)
             };
             !is_forwarded || see(variable)

@@ -40,6 +40,13 @@ impl Variable {
         unsafe { CStr::from_ptr((*self.0).name) }
     }
 
+    /// Whether the name begins with `prefix`. This does not measure the name, since each statement asks every variable.
+    pub fn has_prefix(self, prefix: &CStr) -> bool {
+        // SAFETY: the name ends with a NUL, which differs from every byte of the prefix and so ends the comparison.
+        (prefix.to_bytes().iter().enumerate())
+            .all(|(at, byte)| unsafe { *(*self.0).name.add(at) } as u8 == *byte)
+    }
+
     /// Whether the value comes from the client, the role, the database or SET, and not from the server's configuration.
     pub fn is_set_by_session(self) -> bool {
         // SAFETY: the pointer comes from the server's list of variables.

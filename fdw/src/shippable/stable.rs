@@ -11,7 +11,8 @@ use pg::plan_dependencies;
 use pg::strings::text_of;
 use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
-use crate::types::{Format, all_within, base_type, names_an_object, wire_format};
+use crate::cluster_map;
+use crate::types::{Format, all_within, base_type, is_builtin, names_an_object, wire_format};
 
 /// Functions whose results depend only on TimeZone and on their input.
 const FOLLOW_SETTINGS: &[u32] = &[
@@ -151,6 +152,9 @@ unsafe fn differs(function: Oid, node: *mut Node) -> bool {
         {
             return false;
         }
+        if !is_builtin(function) {
+            return !is_agreed_stable(function);
+        }
         if FOLLOW_SETTINGS.contains(&number) {
             return false;
         }
@@ -163,6 +167,21 @@ unsafe fn differs(function: Oid, node: *mut Node) -> bool {
             return true;
         }
         !pattern(arguments).is_some_and(|pattern| is_of_no_language(&pattern, is_date))
+    }
+}
+
+/// Whether a function of an extension is STABLE, and yet known to do the same on every node.
+fn is_agreed_stable(function: Oid) -> bool {
+    // SAFETY: guarded lookups of a function that exists.
+    unsafe {
+        let is_agreed = pg_sys::func_volatile(function) as u8 == pg_sys::PROVOLATILE_STABLE
+            && cluster_map::map()
+                .is_some_and(|map| map.is_agreed_on(pg_sys::ProcedureRelationId, function));
+        if is_agreed {
+            // This loads the library, whose settings can be forwarded only once it has defined them.
+            pg_sys::fmgr_info(function, &mut pg_sys::FmgrInfo::default());
+        }
+        is_agreed
     }
 }
 

@@ -32,6 +32,7 @@ mod error_fields;
 mod event_triggers;
 mod exact_values;
 mod exchanging;
+mod extension_functions;
 mod failures;
 mod foreign_keys;
 mod fragments;

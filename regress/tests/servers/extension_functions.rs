@@ -1,0 +1,47 @@
+//! STABLE functions and aggregates of extensions run where the rows are, with the result of the client's node.
+
+use regress::{Session, TestCluster};
+
+/// Whether a part of a statement is in the SQL that other nodes get.
+fn is_sent(session: &Session, statement: &str, part: &str) -> anyhow::Result<bool> {
+    let plan = session.rows(&format!("EXPLAIN (VERBOSE) {statement}"))?;
+    Ok(plan.iter().flatten().flatten().any(|line| line.contains("SELECT ") && line.contains(part)))
+}
+
+#[test]
+fn they_are_sent_only_while_they_do_the_same_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    // The sum has an inner state, and stands for the aggregates of extensions that are not part of PostgreSQL.
+    for node in [1, 2] {
+        cluster.superuser(node)?.run(
+            "CREATE EXTENSION pg_trgm; CREATE EXTENSION unaccent;
+             CREATE AGGREGATE total(bigint) (sfunc = int8_avg_accum, stype = internal, finalfunc = numeric_poly_sum,
+                 combinefunc = int8_avg_combine, serialfunc = int8_avg_serialize, deserialfunc = int8_avg_deserialize);
+             ALTER EXTENSION unaccent ADD AGGREGATE total(bigint)",
+        )?;
+    }
+    let second = cluster.superuser(2)?;
+    second
+        .run("SELECT show_limit(); ALTER DATABASE postgres SET pg_trgm.similarity_threshold = 1")?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (k bigint, name text) WITH (distributed_by = 'k', num_parts = 4);
+         INSERT INTO t SELECT generate_series(1, 20), 'hôtels'",
+    )?;
+    let (similar, plain) = (
+        "SELECT total(k) FROM t WHERE name % 'hôtel'",
+        "SELECT count(*) FROM t WHERE unaccent(name) = 'hotels'",
+    );
+    for (statement, part, result) in
+        [(similar, "%", 210), (similar, "total(", 210), (plain, "unaccent(", 20)]
+    {
+        assert_eq!(session.integer(statement)?, result, "{statement}");
+        assert!(is_sent(&session, statement, part)?, "{part}");
+    }
+    session.run("SELECT set_limit(0.9)")?;
+    assert_eq!(session.rows(similar)?, [[None]]);
+
+    second.run("ALTER TEXT SEARCH DICTIONARY unaccent RENAME TO other")?;
+    assert_eq!(cluster.session(1)?.integer(plain)?, 20);
+    Ok(())
+}
