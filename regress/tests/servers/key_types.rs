@@ -95,5 +95,8 @@ fn a_conversion_that_would_look_for_misplaced_rows_is_refused() -> anyhow::Resul
         ],
     )?;
     session.run("ALTER TABLE t ALTER name TYPE varchar(9); ALTER TABLE t ALTER name TYPE text")?;
+    let error = session
+        .failure("CREATE FUNCTION f(t) RETURNS int RETURN 1; ALTER TABLE t ALTER n TYPE text")?;
+    assert_eq!(error.detail(), Some("Function f(t) depends on table t."));
     are_refused(&session, &[("ALTER TABLE t DROP n", "42P16")])
 }

@@ -83,6 +83,7 @@ fn foreign_keys_hold_while_rows_change_ranges_and_ranges_come_and_go() -> anyhow
             "INSERT INTO event SELECT k, 50, 9 FROM note WHERE k = 5",
             "INSERT INTO note VALUES (1, 2)",
             "UPDATE event SET day = day + 7",
+            "UPDATE event SET day = day + 10 FROM kind WHERE k = kind.id",
             "UPDATE event SET kind = 9 WHERE day = 25",
             "DELETE FROM kind WHERE id = 1",
             "DELETE FROM event WHERE day BETWEEN 18 AND 24",
@@ -178,5 +179,25 @@ fn a_table_keeps_its_ranges_and_their_rule_when_it_is_redistributed() -> anyhow:
     are_unsupported(
         &session,
         &["ALTER TABLE t DETACH PARTITION later; ALTER TABLE t SET (num_parts = 2)"],
+    )
+}
+
+#[test]
+fn keys_of_ranges_are_checked_when_the_statement_ends() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE p (k int PRIMARY KEY)", "distributed_by = 'k', num_parts = 3")?;
+    twins.create(
+        "CREATE TABLE t (k int REFERENCES p, day int, PRIMARY KEY (k, day) DEFERRABLE)",
+        &format!("{BY_DAY}, colocate_with = 'p'"),
+    )?;
+    twins.compare(
+        &[
+            "WITH new AS (INSERT INTO t SELECT generate_series(1, 20), 1 RETURNING k) INSERT INTO p TABLE new",
+            "UPDATE t SET k = 21 - k",
+            "UPDATE t SET k = k / 2 + 1",
+            "UPDATE t SET k = k + 1, day = 15",
+        ],
+        &contents(&["t"]),
     )
 }

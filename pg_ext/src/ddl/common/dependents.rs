@@ -92,6 +92,13 @@ pub fn refuse_dependents(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<()
                AND d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
                AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1)
              UNION ALL
+             SELECT pg_catalog.format('Function %s depends on table %s.', d.objid::pg_catalog.regprocedure, t.typrelid::pg_catalog.regclass)
+             FROM pg_catalog.pg_type AS t
+                  JOIN pg_catalog.pg_depend AS d ON d.refobjid OPERATOR(pg_catalog.=) ANY (ARRAY[t.oid, t.typarray, t.typrelid])
+                       AND d.refclassid OPERATOR(pg_catalog.=) ANY ('{pg_catalog.pg_type, pg_catalog.pg_class}'::pg_catalog.regclass[])
+             WHERE $2 AND t.typrelid OPERATOR(pg_catalog.=) ANY ($1)
+               AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_proc'::pg_catalog.regclass
+             UNION ALL
              SELECT pg_catalog.format('Publication %I has table %s.', p.pubname, r.prrelid::pg_catalog.regclass)
              FROM pg_catalog.pg_publication_rel AS r JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid
              WHERE r.prrelid OPERATOR(pg_catalog.=) ANY ($1)

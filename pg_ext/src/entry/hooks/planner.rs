@@ -280,7 +280,7 @@ unsafe fn before(
                         planning.query = rewritten;
                         planning.combines = node_statement::has_states(rewritten);
                     }
-                    Rewritten::Write(_) if needs_parent => {}
+                    Rewritten::Write(_) | Rewritten::Planned(_) if needs_parent => {}
                     Rewritten::Write(write) => {
                         planning.query = write.query;
                         let write = PgMemoryContexts::CurrentMemoryContext

@@ -17,7 +17,7 @@ fn statement(prng: &mut Prng, step: usize) -> String {
     let returning = *prng.pick(&["", " RETURNING t.*"]);
     let new = format!("({k}, {step}, {step}, 1, {})", prng.pick(&[0, 0, -5]));
     let set = assignment(prng, step);
-    match prng.below(17) {
+    match prng.below(19) {
         0 => (*prng.pick(&["SAVEPOINT s", "ROLLBACK TO s"])).to_owned(),
         1 => format!("SET CONSTRAINTS ALL {}", prng.pick(&["DEFERRED", "IMMEDIATE"])),
         2 if prng.one_in(2) => format!("INSERT INTO {table} AS t VALUES {new}{returning}"),
@@ -34,6 +34,7 @@ fn statement(prng: &mut Prng, step: usize) -> String {
             1 + prng.below(4),
             prng.pick(&["DELETE", "DO NOTHING"])
         ),
+        13 | 14 => format!("UPDATE {table} AS t SET {set} WHERE t.k IN (SELECT {} FROM {}) AND {rows}{returning}", prng.pick(&["k", "code"]), prng.pick(&TABLES)),
         10..=12 => {
             // The last table's other key may be deferrable.
             let (arbiter, columns) = match table == TABLES[3] || prng.one_in(2) {

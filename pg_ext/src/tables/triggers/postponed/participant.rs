@@ -69,7 +69,11 @@ pub unsafe fn postpone(statement: *mut QueryDesc) {
         if STATEMENT.get() < 0 || !is_request(&*statement) {
             return;
         }
-        for info in cells::<ResultRelInfo>((*(*statement).estate).es_opened_result_relations) {
+        let estate = &*(*statement).estate;
+        // Rows reach the ranges of a partition by tuple routing.
+        for info in cells::<ResultRelInfo>(estate.es_opened_result_relations)
+            .chain(cells(estate.es_tuple_routing_result_relations))
+        {
             let is_table =
                 (*(*(*info).ri_RelationDesc).rd_rel).relkind as u8 == pg_sys::RELKIND_RELATION;
             let Some(triggers) = (*info).ri_TrigDesc.as_ref().filter(|_| is_table) else {
