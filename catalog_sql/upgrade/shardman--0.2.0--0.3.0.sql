@@ -268,7 +268,8 @@ AS $$
         WHERE p.provolatile = 's'
           AND (p.probin ~ '\mpg_trgm$' AND p.prosrc ~ 'similarity.*_op$' OR p.probin ~ '\munaccent$' AND p.pronargs = 1)
         UNION ALL
-        -- An extension's aggregate, unless its state could hold the OID of an argument's type.
+        -- An extension's aggregate, unless its state could hold the OID of an argument's type. The functions of hll
+        -- are VOLATILE only by default.
         SELECT 'pg_proc'::regclass, p.oid, concat_ws(' ', p.proowner::regrole, p.proacl, a.agginitval, s.sources)
         FROM object AS o JOIN pg_proc AS p ON p.oid = o.function JOIN pg_aggregate AS a ON a.aggfnoid = p.oid
              JOIN pg_depend AS e ON e.classid = p.tableoid AND e.objid = p.oid AND e.deptype = 'e',

@@ -1,4 +1,4 @@
-//! Each row of the table in `docs/limits.md` has a test, and each refusal (0A000) in the source has a row.
+//! Each row of the tables in `docs/limits.md` has a test, and each refusal (0A000) in the source has a row.
 //!
 //! A row ends with an HTML comment, whose entries are separated by `; `:
 //!
@@ -28,7 +28,7 @@ const PAGE: &str = include_str!("../../docs/limits.md");
 const CASES: &str = include_str!("../tests/servers/limits.rs");
 
 fn rows() -> impl Iterator<Item = &'static str> {
-    PAGE.lines().filter(|line| line.starts_with("| ")).skip(1)
+    PAGE.lines().filter(|line| line.starts_with("| ") && !line.ends_with("| refused |"))
 }
 
 /// The entries of one kind in a row's comment.

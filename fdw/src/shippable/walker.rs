@@ -450,6 +450,9 @@ impl Walker {
         if !matches!(p.paramkind, pg_sys::ParamKind::PARAM_EXTERN | pg_sys::ParamKind::PARAM_EXEC) {
             return no("it contains a parameter that another part of the plan computes");
         }
+        if [pg_sys::RECORDOID, pg_sys::RECORDARRAYOID].contains(&p.paramtype) {
+            return no("it contains a value of an anonymous record, which cannot be read there");
+        }
         // An outer join or an empty sub-select makes a null that the domain may not allow.
         let is_from_rows = p.paramkind == pg_sys::ParamKind::PARAM_EXEC;
         if is_from_rows && !is_base_value && base_type(p.paramtype, -1).0 != p.paramtype {

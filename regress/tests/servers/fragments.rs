@@ -181,3 +181,11 @@ fn a_subquery_may_lock_rows_beside_a_fragment() -> anyhow::Result<()> {
         "SELECT count(*) FROM (SELECT t.* FROM t JOIN (SELECT id, count(*) FROM u GROUP BY id) AS q USING (id) FOR UPDATE OF t) AS x",
     ])
 }
+
+#[test]
+fn the_value_of_an_anonymous_record_is_not_sent() -> anyhow::Result<()> {
+    agree(&[
+        "SELECT count(*) FROM t, LATERAL (SELECT pg_stat_get_wal(), id OFFSET 0) AS s",
+        "DO 'DECLARE r record := (1, 2); BEGIN PERFORM count(*) FROM t, LATERAL (SELECT r, id OFFSET 0) AS s; END'",
+    ])
+}
