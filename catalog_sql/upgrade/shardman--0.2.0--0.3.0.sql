@@ -268,18 +268,18 @@ AS $$
         WHERE p.provolatile = 's'
           AND (p.probin ~ '\mpg_trgm$' AND p.prosrc ~ 'similarity.*_op$' OR p.probin ~ '\munaccent$' AND p.pronargs = 1)
         UNION ALL
-        -- An extension's aggregate, unless its state could hold the OID of an argument's type. The functions of hll
-        -- are VOLATILE only by default.
+        -- An extension's aggregate, unless its state could hold the OID of an argument's type, or its state or result
+        -- would travel as text that may be rounded. That of hll is exact, and its functions are VOLATILE only by default.
         SELECT 'pg_proc'::regclass, p.oid, concat_ws(' ', p.proowner::regrole, p.proacl, a.agginitval, s.sources)
         FROM object AS o JOIN pg_proc AS p ON p.oid = o.function JOIN pg_aggregate AS a ON a.aggfnoid = p.oid
              JOIN pg_depend AS e ON e.classid = p.tableoid AND e.objid = p.oid AND e.deptype = 'e',
              LATERAL (SELECT string_agg(f.prosrc, ' ' ORDER BY f.prosrc COLLATE "C"),
-                             bool_and(f.provolatile = 'i' AND l.lanname IN ('internal', 'c')
+                             bool_and(f.provolatile = 'i' AND l.lanname IN ('internal', 'c') AND f.prorettype < 16384
                                       OR l.lanname = 'c' AND f.probin ~ '\mhll$')
                       FROM pg_proc AS f JOIN pg_language AS l ON l.oid = f.prolang
                       WHERE f.oid IN (a.aggtransfn, a.aggfinalfn, a.aggcombinefn, a.aggserialfn, a.aggdeserialfn,
-                                      a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn)) AS s(sources, are_immutable)
-        WHERE s.are_immutable AND NOT EXISTS (SELECT FROM pg_type AS t WHERE t.oid = ANY (p.proargtypes) AND t.typtype <> 'b')
+                                      a.aggmtransfn, a.aggminvtransfn, a.aggmfinalfn)) AS s(sources, can_be_sent)
+        WHERE s.can_be_sent AND NOT EXISTS (SELECT FROM pg_type AS t WHERE t.oid = ANY (p.proargtypes) AND t.typtype <> 'b')
         UNION ALL
         SELECT 'pg_type'::regclass, t.oid,
                concat_ws(' ', t.typtype, t.typowner::regrole, t.typacl, CASE t.typtype

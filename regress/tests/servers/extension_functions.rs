@@ -17,7 +17,8 @@ fn they_are_sent_only_while_they_do_the_same_on_every_node() -> anyhow::Result<(
             "CREATE EXTENSION pg_trgm; CREATE EXTENSION unaccent;
              CREATE AGGREGATE total(bigint) (sfunc = int8_avg_accum, stype = internal, finalfunc = numeric_poly_sum,
                  combinefunc = int8_avg_combine, serialfunc = int8_avg_serialize, deserialfunc = int8_avg_deserialize);
-             ALTER EXTENSION unaccent ADD AGGREGATE total(bigint)",
+             ALTER EXTENSION unaccent ADD AGGREGATE total(bigint);
+             CREATE EXTENSION citext",
         )?;
     }
     let second = cluster.superuser(2)?;
@@ -38,6 +39,8 @@ fn they_are_sent_only_while_they_do_the_same_on_every_node() -> anyhow::Result<(
         assert_eq!(session.integer(statement)?, result, "{statement}");
         assert!(is_sent(&session, statement, part)?, "{part}");
     }
+    // The text of an extension's type need not be exact.
+    assert!(!is_sent(&session, "SELECT max(name::citext) FROM t GROUP BY k", "max(")?);
     session.run("SELECT set_limit(0.9)")?;
     assert_eq!(session.rows(similar)?, [[None]]);
 

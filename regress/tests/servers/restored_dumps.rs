@@ -270,6 +270,29 @@ fn ranges_come_back_from_a_node_without_a_partition() -> anyhow::Result<()> {
 }
 
 #[test]
+fn lists_come_back_with_their_keys_between_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));
+    let options = "distributed_by = 'id', num_parts = 2, partition_by = 'LIST (kind)', partition_bounds = '{{-1,2},{default}}'";
+    admin.run(&format!(
+        "CREATE TABLE t (id int, kind int, code int, UNIQUE (kind, code)) WITH ({options});
+         CREATE TABLE r (LIKE t, FOREIGN KEY (kind, code) REFERENCES t (kind, code) ON UPDATE CASCADE) WITH ({options});
+         INSERT INTO t SELECT i, i % 3, i FROM generate_series(1, 9) AS i; INSERT INTO r TABLE t"
+    ))?;
+    let bounds = "SELECT * FROM shardman.subparts ORDER BY rel::text, snum";
+    let before = admin.rows(bounds)?;
+    dump(&cluster, 1, &file, true)?;
+    admin.run("DROP TABLE t, r")?;
+    restore(&cluster, &file)?;
+    admin.run("SELECT shardman.repair()")?;
+    let other = cluster.superuser(2)?;
+    assert_eq!(other.rows(bounds)?, before);
+    other.run("INSERT INTO t SELECT 0, kind, code FROM t ON CONFLICT (kind, code) DO UPDATE SET kind = -1")?;
+    assert_eq!(other.integer("SELECT sum(kind) FROM r")?, -9);
+    Ok(())
+}
+
+#[test]
 fn a_table_that_was_distributed_by_an_expression_comes_back_with_its_keys() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (admin, file) = (cluster.superuser(1)?, cluster.dir().join("dump.sql"));

@@ -201,3 +201,31 @@ fn keys_of_ranges_are_checked_when_the_statement_ends() -> anyhow::Result<()> {
         &contents(&["t"]),
     )
 }
+
+#[test]
+fn a_range_that_has_missed_an_action_is_not_attached() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(&format!(
+        "CREATE TABLE p (k int PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 3);
+         CREATE TABLE t (k int REFERENCES p ON UPDATE CASCADE, day int) WITH ({BY_DAY}, colocate_with = 'p');
+         INSERT INTO p SELECT generate_series(1, 6); INSERT INTO t SELECT k, 1 FROM p"
+    ))?;
+    session.run("SELECT shardman.detach_subpart('t', 0); UPDATE p SET k = -k")?;
+    let attach = "SELECT shardman.attach_subpart('t', 0)";
+    are_refused(&session, &[(attach, "23503")])?;
+    session.run("UPDATE p SET k = -k")?;
+    session.run(attach)
+}
+
+#[test]
+fn a_snapshot_from_before_a_key_was_rebuilt_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (owner, reader) = (cluster.session(1)?, cluster.session(2)?);
+    owner.run(&format!(
+        "CREATE TABLE t (k int, day int, UNIQUE (day)) WITH ({BY_DAY}); INSERT INTO t VALUES (1, 1)"
+    ))?;
+    reader.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")?;
+    owner.run("SELECT shardman.drop_subpart('t', 2)")?;
+    are_refused(&reader, &[("SELECT * FROM t WHERE day = 1", "40001")])
+}

@@ -206,6 +206,7 @@ fn an_upsert_moves_the_row_that_it_conflicts_with() -> anyhow::Result<()> {
                  WHERE tenant.k <> 12 RETURNING *, xmax = 0",
             "INSERT INTO tenant SELECT i + 200, 'm' || i FROM generate_series(-3, 9) AS i
                  ON CONFLICT (mail) DO UPDATE SET k = excluded.k RETURNING *, xmax = 0",
+            "INSERT INTO tenant SELECT generate_series(25, 33) ON CONFLICT (k) DO UPDATE SET k = excluded.k RETURNING k, xmax = 0",
             "INSERT INTO tenant VALUES (10) ON CONFLICT (k) DO UPDATE SET k = 12",
             twice, twice, twice,
             "CREATE FUNCTION tidy() RETURNS trigger LANGUAGE plpgsql AS

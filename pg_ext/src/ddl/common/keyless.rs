@@ -20,6 +20,7 @@ use super::step::{Finish, NewTable, Step};
 use crate::catalog::distribution_key::is_whole;
 use crate::catalog::key_types::check_key_type;
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{ShardedTable, queries, registry};
 use crate::ddl::common::parse_tree::strings_of;
 use crate::settings;
@@ -242,7 +243,8 @@ pub unsafe fn around_restored(
 }
 
 fn keyless(parent: Option<pg_sys::Oid>, changes_type: bool, step: Step) -> Result<Step, Report> {
-    let Some(parent) = parent else { return Ok(step) };
+    // A partition keeps the key of its ranges, without which PostgreSQL cannot read their bounds.
+    let Some(parent) = parent.filter(|it| !is_leaf_schema(*it)) else { return Ok(step) };
     let (statement, finish) = match step {
         Step::Pass => (std::ptr::null_mut(), None),
         Step::Run { statement, finish } => (statement, finish),

@@ -8,10 +8,11 @@ use pg::Report;
 use pg::relation::{owner_name, owner_of};
 use pgrx::prelude::*;
 
+use crate::catalog::constraints::set_validated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::tablespaces::tablespace_clause;
 use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
-use crate::ddl::foreign_keys::{enforce, enforce_without_validation};
+use crate::ddl::foreign_keys::{enforce, enforce_without_validation, follow};
 use crate::partitions::lookup::catalog_list;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::tables::{references, unique};
@@ -69,13 +70,24 @@ fn change_leaf(
         SubpartChange::Create(_) => enforce_without_validation(table.rel, leaf.partition.0),
         // A detached range lacks the foreign keys that were added meanwhile, which may be newer than
         // the transaction's snapshot.
-        SubpartChange::Attach(_) => {
+        SubpartChange::Attach(subpart) => {
             let _latest = LatestHere::begin();
+            validate_again(&name(subpart.number))?;
             enforce(table.rel, Some(leaf.partition.0))
         }
         SubpartChange::Detach { number } => references::drop_triggers_of(&name(*number)),
         _ => Ok(()),
     }
+}
+
+/// Checks the foreign keys that a range has kept while it was detached, when no action via the parent reached its rows.
+fn validate_again(range: &str) -> Result<(), Report> {
+    let keys = pg::query::select::<(pg_sys::Oid, pg_sys::Oid)>(
+        "SELECT oid, conrelid FROM pg_constraint WHERE conrelid = $1::regclass AND contype = 'f'",
+        &[range.into()],
+    )?;
+    keys.into_iter().try_for_each(|(key, rel)| set_validated(key, rel, false))?;
+    follow()
 }
 
 /// The statement that creates a range, to be attached later: PARTITION OF would block readers and writers.

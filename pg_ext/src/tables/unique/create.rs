@@ -326,6 +326,8 @@ fn refill(key: &Key) -> Result<(), Report> {
     schema_change::note_other_work();
     run(&format!("LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE", qualified_name(key.rel)))?;
     run(&format!("TRUNCATE {}", key.kept_in))?;
+    // An older snapshot would find no entry for the rows that it sees.
+    record_cutover(&key.kept_in)?;
     with_latest_rows(&[key.rel], || fill(key))
 }
 

@@ -153,13 +153,18 @@ pub unsafe fn is_required_by(part: *mut Query) -> Result<bool, Report> {
             }
             key.push(column);
         }
+        // Many programs have DO UPDATE assign all columns from EXCLUDED, whose key equals the row's. The general plan can
+        // do that, but returns no system columns.
+        let returned = || {
+            fdw::OwnColumn::numbers_in((*part).returningList.cast(), (*part).resultRelation as u32)
+        };
+        let may_repeat_key = upsert.is_some() && returned().into_iter().all(|number| number >= 0);
         let is_assigned = |name: &String| {
             let number = syscache::column_number(rel, name);
-            // Many programs have DO UPDATE assign all columns from EXCLUDED, whose key equals the row's.
             cells::<TargetEntry>(assignments).any(|it| {
                 !(*it).resjunk
                     && (*it).resno == number
-                    && !(upsert.is_some() && is_column((*it).expr.cast(), number))
+                    && !(may_repeat_key && is_column((*it).expr.cast(), number))
             })
         };
         Ok(key.iter().any(is_assigned)

@@ -69,11 +69,14 @@ pub unsafe fn postpone(statement: *mut QueryDesc) {
         if STATEMENT.get() < 0 || !is_request(&*statement) {
             return;
         }
-        let estate = &*(*statement).estate;
-        // Rows reach the ranges of a partition by tuple routing.
-        for info in cells::<ResultRelInfo>(estate.es_opened_result_relations)
-            .chain(cells(estate.es_tuple_routing_result_relations))
-        {
+        let estate = (*statement).estate;
+        let written =
+            [(*estate).es_opened_result_relations, (*estate).es_tuple_routing_result_relations];
+        for info in written.into_iter().flat_map(|list| cells::<ResultRelInfo>(list)) {
+            // The triggers of a range fire with another result relation than the one that has written it.
+            let rel = (*(*info).ri_RelationDesc).rd_id;
+            let info =
+                pg::callback(|| Ok(pg_sys::ExecGetTriggerResultRel(estate, rel, null_mut())));
             let is_table =
                 (*(*(*info).ri_RelationDesc).rd_rel).relkind as u8 == pg_sys::RELKIND_RELATION;
             let Some(triggers) = (*info).ri_TrigDesc.as_ref().filter(|_| is_table) else {
