@@ -270,8 +270,8 @@ fn what_cannot_be_checked_is_refused_with_the_reason() -> anyhow::Result<()> {
         ("ALTER TABLE plain ADD FOREIGN KEY (o) REFERENCES orders", "colocate_with = 'orders'"),
         ("CREATE TABLE other (o int REFERENCES orders)", "colocate_with = 'orders'"),
         (
-            "CREATE TABLE seen (place int, at date, o int REFERENCES orders) WITH (distributed_by = 'place', partition_by = 'at')",
-            "replicated table",
+            "CREATE TABLE seen (place int, at date, o int REFERENCES orders DEFERRABLE) WITH (distributed_by = 'place', partition_by = 'at')",
+            "NOT DEFERRABLE",
         ),
     ];
     for (sql, hint) in refused {
