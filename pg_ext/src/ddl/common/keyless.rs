@@ -8,7 +8,7 @@
 
 use std::cell::Cell;
 
-use cluster::sharding::{LEAF_SCHEMA, REMOTE_SCHEMA};
+use cluster::sharding::{LEAF_SCHEMA, LeafName, REMOTE_SCHEMA};
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::rows::Required;
@@ -244,7 +244,9 @@ pub unsafe fn around_restored(
 
 fn keyless(parent: Option<pg_sys::Oid>, changes_type: bool, step: Step) -> Result<Step, Report> {
     // A partition keeps the key of its ranges, without which PostgreSQL cannot read their bounds.
-    let Some(parent) = parent.filter(|it| !is_leaf_schema(*it)) else { return Ok(step) };
+    let is_partition =
+        |rel| is_leaf_schema(rel) && LeafName::parse(&syscache::relation_name(rel)).is_some();
+    let Some(parent) = parent.filter(|it| !is_partition(*it)) else { return Ok(step) };
     let (statement, finish) = match step {
         Step::Pass => (std::ptr::null_mut(), None),
         Step::Run { statement, finish } => (statement, finish),
