@@ -29,7 +29,7 @@ pub fn workloads(keys: &Keys) -> Vec<Workload> {
 
 /// Not run with one client, to keep the whole short.
 const ONLY_WITH_MANY: &[&str] =
-    &["select_1", "upsert_remote_1", "insert_serial_1", "fanout_1", "in_10_1"];
+    &["select_1", "upsert_remote_1", "insert_serial_1", "fanout_1", "in_10_1", "in_10_computed_1"];
 
 /// The name, the description and the table of each workload that only plans.
 const PLANNED: &[(&str, &str, &str)] = &[
@@ -153,7 +153,8 @@ fn transactions(keys: &Keys, clients: u32) -> Vec<Workload> {
                 keys.total_rows() / 10 - 1
             ),
         ),
-        workload("in_10", "SELECT of 10 random keys by IN", ten_keys(keys)),
+        workload("in_10", "SELECT of 10 random keys by IN", ten_keys(keys, "")),
+        workload("in_10_computed", "the same with expressions", ten_keys(keys, "::bigint + 0")),
         // Between two accounts of one remote node.
         workload(
             "four_statements",
@@ -168,10 +169,11 @@ fn transactions(keys: &Keys, clients: u32) -> Vec<Workload> {
     ]
 }
 
-fn ten_keys(keys: &Keys) -> String {
+/// `suffix` follows each parameter.
+fn ten_keys(keys: &Keys, suffix: &str) -> String {
     let names: Vec<String> = (0..10).map(|i| format!("k{i}")).collect();
     let set = |name: &String| keys.script_constant("c", ALL) + &keys.script_key(name, "c");
-    let list: Vec<String> = names.iter().map(|name| format!(":{name}")).collect();
+    let list: Vec<String> = names.iter().map(|name| format!(":{name}{suffix}")).collect();
     let select = format!("SELECT id, balance FROM accounts WHERE id IN ({});\n", list.join(", "));
     names.iter().map(set).collect::<String>() + &select
 }

@@ -32,6 +32,21 @@ pub fn reading() -> Vec<Workload> {
             "SELECT count(DISTINCT item) FROM events",
         ),
         report(
+            "count_distinct_grouped",
+            "the same in each of 10 groups",
+            "SELECT grp % 10, count(DISTINCT item) FROM events GROUP BY 1",
+        ),
+        report(
+            "keys_of_replicated",
+            "200 visits by key = ANY (ARRAY(SELECT … FROM a replicated table))",
+            "SELECT key FROM visits WHERE key = ANY (ARRAY(SELECT grp FROM groups WHERE region < 4))",
+        ),
+        report(
+            "correlated_max",
+            "a correlated max() over accounts, by an index, for 50 rows of a replicated table",
+            "SELECT name, (SELECT max(balance) FROM accounts WHERE cust = grp) FROM groups WHERE region = 1",
+        ),
+        report(
             "last_hour",
             "count of the rows of the last hour, by now() and an index",
             "SELECT count(*) FROM visits WHERE at > now() - interval '1 hour'",

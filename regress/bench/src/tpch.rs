@@ -21,8 +21,8 @@ use tpchgen::q_and_a::queries::query;
 use crate::system::{Kind, System};
 use crate::tools::{Tools, output};
 
-/// The scale factor: 300,000 items.
-pub const SCALE: f64 = 0.05;
+/// The scale factor: 600,000 items.
+pub const SCALE: f64 = 0.1;
 
 struct Table {
     name: &'static str,
@@ -175,7 +175,7 @@ const PARAMETERS: [(&[&str], Option<u32>); 22] = [
     (&["BRAZIL", "AMERICA", "ECONOMY ANODIZED STEEL"], None),
     (&["green"], None),
     (&["1993-10-01"], Some(20)),
-    (&["GERMANY", "0.002"], None),
+    (&["GERMANY", "0.001"], None),
     (&["MAIL", "SHIP", "1994-01-01"], None),
     (&["special", "requests"], None),
     (&["1995-09-01"], None),
