@@ -230,3 +230,52 @@ pub fn body_length(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(3..HEADER)?;
     Some(usize::from(u16::from_be_bytes([length[0], length[1]])))
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::{Index, select};
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    /// Keys with which a connection reads what it has written itself.
+    fn looped_keys(cipher: u8) -> Records {
+        let mut bytes = [7; Keys::LENGTH];
+        bytes[0] = cipher;
+        Records::new(Keys::from_bytes(&bytes).unwrap()).unwrap()
+    }
+
+    /// The data in front of the first record that is damaged or incomplete. The keys are handed over after each.
+    fn read(mut records: Records, mut stream: &mut [u8]) -> Vec<u8> {
+        let mut data = Vec::new();
+        while let Some(length) = Records::length(stream) {
+            let record = stream.split_off_mut(..length).unwrap();
+            let Ok(Content::Data(piece)) = records.decrypt(record) else { break };
+            data.extend(piece);
+            records = Records::new(Keys::from_bytes(&records.keys().to_bytes()).unwrap()).unwrap();
+        }
+        data
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn data_arrives_whole_or_up_to_the_damage(
+            cipher in 1..=3u8,
+            writes in prop::collection::vec((0..3u8, select(&[1, 100, LONGEST, LONGEST + 1][..])), 1..4),
+            (place, flipped) in (any::<Index>(), 1..=255u8),
+        ) {
+            let (mut sender, mut stream, mut sent) = (looped_keys(cipher), Vec::new(), Vec::new());
+            for (byte, count) in writes {
+                sender.encrypt(&vec![byte; count], &mut stream).unwrap();
+                sent.resize(sent.len() + count, byte);
+            }
+            prop_assert!(read(looped_keys(cipher), &mut stream.clone()) == sent);
+            *place.get_mut(&mut stream) ^= flipped;
+            let received = read(looped_keys(cipher), &mut stream);
+            prop_assert!(received.len() < sent.len() && sent.starts_with(&received));
+        }
+    }
+}

@@ -77,6 +77,9 @@ fn decode_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, RaftError> {
 mod tests {
     use cluster::metadata::MetadataCommand;
     use cluster::{LogIndex, NodeId};
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
     use crate::local::FrameReader;
@@ -104,6 +107,24 @@ mod tests {
         for response in [confirmed, Ok(Response::Rpc(vec![1, 2])), Err(RaftError::NoLeader)] {
             let bytes = encode_response(&response).expect("small");
             assert_eq!(decode_response(&frame_of(bytes)), response);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn any_requests_survive_any_cutting(bodies in vec(vec(any::<u8>(), 0..300), 0..5), size in 1..400usize) {
+            let sent = Vec::from_iter(bodies.into_iter().map(Request::Rpc));
+            let stream = Vec::from_iter(sent.iter().flat_map(|it| encode_request(it).expect("small")));
+            let (mut reader, mut received) = (FrameReader::new(), Vec::new());
+            for piece in stream.chunks(size) {
+                reader.extend(piece);
+                while let Some(frame) = reader.next_frame().expect("small") {
+                    received.push(decode_request(&frame).expect("a request"));
+                }
+            }
+            prop_assert_eq!(received, sent);
         }
     }
 
