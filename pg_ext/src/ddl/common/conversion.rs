@@ -40,3 +40,13 @@ pub fn storage_of(rel: pg_sys::Oid) -> Result<Vec<String>, Report> {
     )?;
     found.required("the list of storage parameters")
 }
+
+/// Gathers statistics of a table that has just got its rows. Those of a small one would soon mislead the planner.
+pub fn analyze_unless_small(table: &str) -> Result<(), Report> {
+    const SMALL: u32 = 1000;
+    let probe = format!("SELECT EXISTS (SELECT FROM {table} LIMIT 1 OFFSET {SMALL})");
+    if Spi::get_one::<bool>(&probe)? == Some(true) {
+        Spi::run(&format!("ANALYZE {table}"))?;
+    }
+    Ok(())
+}

@@ -23,6 +23,7 @@ use crate::catalog::relation::parent_of_definition;
 use crate::catalog::{
     ActingAs, future_definition_of_sequence, note_table_id, owned_sequences, queries,
 };
+use crate::ddl::common::conversion::analyze_unless_small;
 use crate::ddl::common::create_partitions::{attach, create_from_definition};
 use crate::ddl::common::dependents::refuse_subscribed;
 use crate::ddl::create_table::CreatedTable;
@@ -177,7 +178,8 @@ impl Change {
         if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
             record_cutover(&self.definition.qualified_name())?;
         }
-        self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))
+        self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))?;
+        analyze_unless_small(&self.definition.qualified_name())
     }
 
     /// Gives the new table the triggers, policies and other attachments of the old one, which has been dropped.

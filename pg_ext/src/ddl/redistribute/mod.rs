@@ -253,6 +253,7 @@ fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     for it in &made {
         it.open.iter().chain([&it.copy]).chain(&it.indexes).try_for_each(|sql| run(sql))?;
     }
+    tables.analyze()?;
     tables.redirect_views()?;
     tables.replace_tables(&made, &[])?;
     let levels = replica_levels::levels()?;

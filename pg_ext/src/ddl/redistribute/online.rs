@@ -121,6 +121,13 @@ impl<'a> Online<'a> {
         })
     }
 
+    /// Gathers statistics of the copied rows.
+    pub fn analyze(&self) -> Result<(), Report> {
+        let tables = self.tables()?;
+        let _acting = ActingAs::client(tables.owner);
+        tables.analyze()
+    }
+
     /// Copies the rows that have changed since the last copy, and returns their number.
     pub fn catch_up(&self) -> Result<usize, Report> {
         with_cluster_snapshot(|| {

@@ -23,7 +23,7 @@ use crate::catalog::{
     ActingAs, definition_of, future_definition_of_sequence, note_changed_placement,
     owned_sequences, queries, ranges, read_definition, registry,
 };
-use crate::ddl::common::conversion::storage_of;
+use crate::ddl::common::conversion::{analyze_unless_small, storage_of};
 use crate::ddl::common::dependents;
 use crate::ddl::common::next_layout::NextLayout;
 use crate::ddl::ranges::apply_everywhere;
@@ -198,6 +198,16 @@ impl<'a> Rebuild<'a> {
             level.subparts.into_iter().map(SubpartChange::Create).collect()
         })?;
         Ok(made)
+    }
+
+    /// Gathers statistics of the new tables, which have their rows. The caller acts as their owner.
+    pub fn analyze(&self) -> Result<(), Report> {
+        self.rels.iter().try_for_each(|rel| {
+            analyze_unless_small(&qualified_name(find_relation(
+                &self.schema,
+                &syscache::relation_name(*rel),
+            )?))
+        })
     }
 
     /// Changes the ranges of the new tables according to those of the present ones.

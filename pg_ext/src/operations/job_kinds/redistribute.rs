@@ -65,6 +65,7 @@ impl Kind for Redistribute {
                     true => driving.run_on_members_checking(COPY, check)?,
                     false => online.copy()?,
                 }
+                transaction::in_transaction(|| online.analyze())?;
                 let keys = transaction::in_transaction(|| online.foreign_keys())?;
                 driving.save(&State::Switching { shape, keys })?;
             }
@@ -108,8 +109,10 @@ impl Kind for Redistribute {
                 match key.validate() {
                     // Rows were lost, for instance, which no further attempt mends.
                     Err(report) if !is_transient(&report) => {
-                        message =
-                            format!("could not validate {key}: {}; {message}", report.message);
+                        message = format!(
+                            "could not validate {key}, which stays NOT VALID: {}; {message}",
+                            report.message
+                        );
                     }
                     validated => validated?,
                 }
