@@ -235,3 +235,12 @@ REVOKE ALL ON FUNCTION
     FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION shardman.kept_rows(text, integer, integer, bigint[]), shardman.claim_schema_change(bigint, bigint), shardman.transaction_outcome(text), shardman.raft_rpc(bytea), shardman.check_member(text, integer, bigint), shardman.survivor(), shardman.join_restored(text), shardman.write_restore_point(text),
     shardman.take_credential(text, boolean), shardman.keep_secret(), shardman.describe_server(), shardman.adopt(text) TO shardman_node;
+
+CREATE FUNCTION shardman.hash_label(value anyenum, seed bigint) RETURNS bigint
+    LANGUAGE c STRICT STABLE PARALLEL SAFE AS 'MODULE_PATHNAME', 'hash_label_wrapper';
+COMMENT ON FUNCTION shardman.hash_label(anyenum, bigint) IS 'internal: the hash of an enum''s label, which unlike that of its OID is the same on every node';
+GRANT EXECUTE ON FUNCTION shardman.hash_label(anyenum, bigint) TO PUBLIC;
+
+-- For partition keys only, which need no function 1.
+CREATE OPERATOR CLASS shardman.label_ops FOR TYPE anyenum USING hash AS
+    OPERATOR 1 pg_catalog.=(anyenum, anyenum), FUNCTION 2 shardman.hash_label(anyenum, bigint);

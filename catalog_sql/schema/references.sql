@@ -96,3 +96,10 @@ CREATE FUNCTION shardman.due_reference_triggers(foreign_key oid)
     $$;
 COMMENT ON FUNCTION shardman.due_reference_triggers(oid) IS 'internal: triggers that a foreign key between nodes lacks on this node';
 REVOKE ALL ON FUNCTION shardman.due_reference_triggers(oid) FROM PUBLIC;
+
+CREATE TABLE shardman.disabled_key (
+    rel         oid,
+    foreign_key oid,
+    PRIMARY KEY (rel, foreign_key)
+);
+COMMENT ON TABLE shardman.disabled_key IS 'foreign keys whose triggers DISABLE TRIGGER ALL has disabled on a table, by their OIDs on this node';

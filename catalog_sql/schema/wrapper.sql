@@ -33,3 +33,22 @@ COMMENT ON FUNCTION shardman.disconnect(text) IS 'closes this session''s session
 CREATE FUNCTION shardman.disconnect_all() RETURNS boolean
     LANGUAGE c STRICT VOLATILE PARALLEL RESTRICTED AS 'MODULE_PATHNAME', 'disconnect_all_wrapper';
 COMMENT ON FUNCTION shardman.disconnect_all() IS 'closes this session''s sessions with all nodes and servers unless they are in use; returns whether one was closed';
+
+CREATE FUNCTION shardman.current_partition_support(internal) RETURNS internal
+    LANGUAGE c STRICT AS 'MODULE_PATHNAME', 'current_partition_support_wrapper';
+COMMENT ON FUNCTION shardman.current_partition_support(internal) IS 'internal: has the planner call is_current_partition() once for each partition';
+
+CREATE FUNCTION shardman.is_current_partition(cursor_name text, leaf oid) RETURNS boolean
+    LANGUAGE c STABLE PARALLEL UNSAFE SUPPORT shardman.current_partition_support AS 'MODULE_PATHNAME', 'is_current_partition_wrapper';
+COMMENT ON FUNCTION shardman.is_current_partition(text, oid) IS 'internal: whether a partition has the row of a cursor, for WHERE CURRENT OF';
+GRANT EXECUTE ON FUNCTION shardman.is_current_partition(text, oid) TO PUBLIC;
+
+CREATE FUNCTION shardman.current_row(cursor_name text, rel oid) RETURNS tid
+    LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'current_row_wrapper';
+COMMENT ON FUNCTION shardman.current_row(text, oid) IS 'internal: where the row of a cursor is within its partition, for WHERE CURRENT OF';
+GRANT EXECUTE ON FUNCTION shardman.current_row(text, oid) TO PUBLIC;
+
+CREATE FUNCTION shardman.newest_version(leaf regclass, place bigint) RETURNS bigint
+    LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'newest_version_wrapper';
+COMMENT ON FUNCTION shardman.newest_version(regclass, bigint) IS 'internal: where a locked row of a partition is now, asked by other nodes';
+GRANT EXECUTE ON FUNCTION shardman.newest_version(regclass, bigint) TO PUBLIC;

@@ -1159,3 +1159,38 @@ CREATE FUNCTION shardman.planner_failures() RETURNS bigint
     LANGUAGE c STRICT VOLATILE PARALLEL SAFE AS 'MODULE_PATHNAME', 'planner_failures_wrapper';
 COMMENT ON FUNCTION shardman.planner_failures() IS 'how often a fast path of the planner has failed on this node since its server started; the server log has the statements';
 GRANT EXECUTE ON FUNCTION shardman.planner_failures() TO PUBLIC;
+
+CREATE FUNCTION shardman.current_partition_support(internal) RETURNS internal
+    LANGUAGE c STRICT AS 'MODULE_PATHNAME', 'current_partition_support_wrapper';
+COMMENT ON FUNCTION shardman.current_partition_support(internal) IS 'internal: has the planner call is_current_partition() once for each partition';
+
+CREATE FUNCTION shardman.is_current_partition(cursor_name text, leaf oid) RETURNS boolean
+    LANGUAGE c STABLE PARALLEL UNSAFE SUPPORT shardman.current_partition_support AS 'MODULE_PATHNAME', 'is_current_partition_wrapper';
+COMMENT ON FUNCTION shardman.is_current_partition(text, oid) IS 'internal: whether a partition has the row of a cursor, for WHERE CURRENT OF';
+GRANT EXECUTE ON FUNCTION shardman.is_current_partition(text, oid) TO PUBLIC;
+
+CREATE FUNCTION shardman.current_row(cursor_name text, rel oid) RETURNS tid
+    LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'current_row_wrapper';
+COMMENT ON FUNCTION shardman.current_row(text, oid) IS 'internal: where the row of a cursor is within its partition, for WHERE CURRENT OF';
+GRANT EXECUTE ON FUNCTION shardman.current_row(text, oid) TO PUBLIC;
+
+CREATE FUNCTION shardman.newest_version(leaf regclass, place bigint) RETURNS bigint
+    LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'newest_version_wrapper';
+COMMENT ON FUNCTION shardman.newest_version(regclass, bigint) IS 'internal: where a locked row of a partition is now, asked by other nodes';
+GRANT EXECUTE ON FUNCTION shardman.newest_version(regclass, bigint) TO PUBLIC;
+
+CREATE TABLE shardman.disabled_key (
+    rel         oid,
+    foreign_key oid,
+    PRIMARY KEY (rel, foreign_key)
+);
+COMMENT ON TABLE shardman.disabled_key IS 'foreign keys whose triggers DISABLE TRIGGER ALL has disabled on a table, by their OIDs on this node';
+
+CREATE FUNCTION shardman.hash_label(value anyenum, seed bigint) RETURNS bigint
+    LANGUAGE c STRICT STABLE PARALLEL SAFE AS 'MODULE_PATHNAME', 'hash_label_wrapper';
+COMMENT ON FUNCTION shardman.hash_label(anyenum, bigint) IS 'internal: the hash of an enum''s label, which unlike that of its OID is the same on every node';
+GRANT EXECUTE ON FUNCTION shardman.hash_label(anyenum, bigint) TO PUBLIC;
+
+-- For partition keys only, which need no function 1.
+CREATE OPERATOR CLASS shardman.label_ops FOR TYPE anyenum USING hash AS
+    OPERATOR 1 pg_catalog.=(anyenum, anyenum), FUNCTION 2 shardman.hash_label(anyenum, bigint);

@@ -95,3 +95,38 @@ unsafe fn mark_as_stored(tuple: pg_sys::HeapTuple, ctid: pg_sys::ItemPointerData
         ((*tuple).t_self, (*(*tuple).t_data).t_ctid) = (ctid, ctid);
     }
 }
+
+/// The version of a row that the running statement sees, given an older one that a snapshot still keeps. For a deleted
+/// row that is `ctid` itself, and `None` for one that has moved to another partition.
+#[allow(unsafe_code)]
+pub fn newest_version(
+    rel: pg_sys::Oid,
+    ctid: pg_sys::ItemPointerData,
+) -> Option<pg_sys::ItemPointerData> {
+    /// The offset that stands for the successor of a moved row.
+    const MOVED: u16 = 0xfffd;
+    // SAFETY: `heap_fetch` checks the ctid, and leaves the buffer pinned if there is a tuple. Only this transaction
+    // changes the successor of a row that it has locked.
+    unsafe {
+        let table = pgrx::PgRelation::with_lock(rel, pg_sys::AccessShareLock as i32);
+        let mut tuple = pg_sys::HeapTupleData { t_self: ctid, ..Default::default() };
+        loop {
+            pgrx::check_for_interrupts!();
+            let (snapshot, mut buffer) = (pg_sys::GetActiveSnapshot(), 0);
+            let is_visible =
+                pg_sys::heap_fetch(table.as_ptr(), snapshot, &raw mut tuple, &raw mut buffer, true);
+            let Some(mut next) = tuple.t_data.as_ref().map(|header| header.t_ctid) else {
+                return Some(ctid);
+            };
+            pg_sys::ReleaseBuffer(buffer);
+            if is_visible {
+                return Some(tuple.t_self);
+            } else if next.ip_posid == MOVED {
+                return None;
+            } else if pg_sys::ItemPointerEquals(&raw mut next, &raw mut tuple.t_self) {
+                return Some(ctid);
+            }
+            tuple.t_self = next;
+        }
+    }
+}

@@ -47,6 +47,7 @@ const STATES: &[(&str, &[&str], &str)] = &[
     ("2201W", &["INVALID_ROW_COUNT_IN_LIMIT_CLAUSE"], ""),
     ("23000", &["INTEGRITY_CONSTRAINT_VIOLATION"], ""),
     ("23505", &["UNIQUE_VIOLATION"], ""),
+    ("24000", &["INVALID_CURSOR_STATE"], ""),
     ("25001", &["ACTIVE_SQL_TRANSACTION"], "Call the function outside of a transaction block."),
     ("25006", &["READ_ONLY_SQL_TRANSACTION"], "Use a transaction that may write."),
     ("25P01", &["NO_ACTIVE_SQL_TRANSACTION"], ""),
@@ -63,6 +64,7 @@ const STATES: &[(&str, &[&str], &str)] = &[
         &["S_R_E_PROHIBITED_SQL_STATEMENT_ATTEMPTED"],
         "As `postgres_fdw` has it, for [other servers](../foreign-servers.md).",
     ),
+    ("34000", &["INVALID_CURSOR_NAME"], ""),
     ("39P01", &["E_R_I_E_TRIGGER_PROTOCOL_VIOLATED"], ""),
     (
         "40000",

@@ -66,6 +66,9 @@ pub struct CarriedStatement {
     /// The coordinator's overloads; `None` if they are not to be compared, or its release does not send them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overloads: Option<Overloads>,
+    /// Whether the table's foreign keys are enabled afterwards, if the statement enables or disables them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub enables_keys: Option<bool>,
 }
 
 /// The functions and operators of users among which the coordinator could choose for a statement.

@@ -161,7 +161,10 @@ pub unsafe extern "C-unwind" fn refetch(
             }
             let locker = (*mark).ermExtra.cast::<RowLocker>().as_mut();
             let locker = locker.ok_or_else(|| Report::internal("a row mark has no state"))?;
-            Ok(locker.lock(ctid, row)? == Locked::Changed)
+            let locked = locker.lock(ctid, row)?;
+            // WHERE CURRENT OF reads this, which PostgreSQL sets for local rows only.
+            (*mark).curCtid = (*row).tts_tid;
+            Ok(locked == Locked::Changed)
         });
     }
 }

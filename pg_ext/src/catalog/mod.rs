@@ -3,6 +3,7 @@
 pub mod constraints;
 pub mod database;
 pub mod distribution_key;
+pub mod enum_keys;
 pub mod event_triggers;
 pub mod generated;
 pub mod grantors;

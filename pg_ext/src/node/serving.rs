@@ -22,6 +22,7 @@ use super::{log_client, unconfirmed_commits};
 use crate::catalog::database::{self, is_upgraded};
 use crate::catalog::own_work::is_own_work;
 use crate::catalog::registry;
+use crate::catalog::relation::find_catalog;
 use crate::catalog::relation::is_leaf_schema;
 use crate::settings;
 use crate::timeouts::{
@@ -547,12 +548,23 @@ pub fn needs_upgrade(what: &str) -> Result<(), Report> {
 
 /// Refuses a feature until all nodes have the version that has introduced it.
 pub fn needs_version(since: LogVersion, what: &str) -> Result<(), Report> {
-    if all_have(since) && is_upgraded() {
-        return Ok(());
-    }
-    Err(Report::new(
+    if all_have(since) && is_upgraded() { Ok(()) } else { Err(too_old(since, what)) }
+}
+
+/// Refuses `what` until all nodes run release 0.3.0, and this one has its catalogue.
+pub fn needs_catalog_0_3(what: &str) -> Result<(), Report> {
+    if has_catalog_0_3() { Ok(()) } else { Err(too_old(LogVersion(3), what)) }
+}
+
+/// Whether all nodes run release 0.3.0, and this one has its catalogue.
+pub fn has_catalog_0_3() -> bool {
+    all_have(LogVersion(3)) && find_catalog(c"disabled_key").is_some()
+}
+
+fn too_old(since: LogVersion, what: &str) -> Report {
+    Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("{what} needs shardman {} on all nodes", since.release()),
     )
-    .hint("See shardman.version_info() on each node, and upgrade those that are behind."))
+    .hint("See shardman.version_info() on each node, and upgrade those that are behind.")
 }

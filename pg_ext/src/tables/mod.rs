@@ -2,6 +2,7 @@
 //! triggers, and writes via the parent.
 
 mod calls;
+pub mod current_of;
 mod portable;
 pub mod range_ctids;
 pub mod references;

@@ -68,12 +68,24 @@ fn ctid_of_place(place: pg_sys::ItemPointerData) -> pg_sys::ItemPointerData {
     ctid
 }
 
+/// [`pg::tuples::newest_version`] for a place that this session has given.
+pub fn newest_version(
+    of: pg_sys::ItemPointerData,
+) -> Result<Option<pg_sys::ItemPointerData>, Report> {
+    let table = TABLES
+        .with_borrow(|it| it.get(number_of_table(of)).copied())
+        .required("the range of a row")?;
+    Ok(pg::tuples::newest_version(table, ctid_of_place(of)).map(|ctid| place(table, ctid)))
+}
+
+fn number_of_table(place: pg_sys::ItemPointerData) -> usize {
+    let (block, offset) = pgrx::itemptr::item_pointer_get_both(place);
+    (block >> BLOCK_BITS) as usize | usize::from(offset >> OFFSET_BITS) << (32 - BLOCK_BITS)
+}
+
 /// Whether two places that one session has given have the number of the same table.
 pub fn are_in_one_range(places: [pg_sys::ItemPointerData; 2]) -> bool {
-    let [first, second] = places.map(|place| {
-        let (block, offset) = pgrx::itemptr::item_pointer_get_both(place);
-        (block >> BLOCK_BITS, offset >> OFFSET_BITS)
-    });
+    let [first, second] = places.map(number_of_table);
     first == second
 }
 

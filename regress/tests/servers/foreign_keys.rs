@@ -325,20 +325,6 @@ fn another_role_may_reference_with_the_right_to() -> anyhow::Result<()> {
 }
 
 #[test]
-fn an_action_that_would_stay_on_is_not_disabled() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(2)?;
-    cluster.session(1)?.run(
-        "CREATE TABLE p (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
-         CREATE TABLE c (id int REFERENCES p ON DELETE CASCADE) WITH (distributed_by = 'id', colocate_with = 'p')",
-    )?;
-    let admin = cluster.superuser(2)?;
-    let error = admin.failure("ALTER TABLE p DISABLE TRIGGER ALL")?;
-    assert_eq!(error.code().code(), "0A000");
-    assert!(error.detail().is_some_and(|detail| detail.contains("c_id_fkey")), "{error:?}");
-    admin.run("ALTER TABLE p DISABLE TRIGGER USER; ALTER TABLE c DISABLE TRIGGER ALL")
-}
-
-#[test]
 fn a_row_does_not_move_past_the_restriction_of_a_deferred_key() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;

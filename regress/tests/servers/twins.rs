@@ -26,9 +26,17 @@ pub struct Twins {
 
 impl Twins {
     pub fn on(cluster: &TestCluster) -> anyhow::Result<Twins> {
-        let plain = cluster.session(1)?;
+        Twins::opened_by(cluster, TestCluster::session)
+    }
+
+    /// Like [`Twins::on`], with the sessions that `open` gives.
+    pub fn opened_by(
+        cluster: &TestCluster,
+        open: fn(&TestCluster, u16) -> anyhow::Result<Session>,
+    ) -> anyhow::Result<Twins> {
+        let plain = open(cluster, 1)?;
         plain.run("CREATE SCHEMA plain; SET search_path = plain")?;
-        let nodes = (1..=cluster.count()?).map(|node| cluster.session(node));
+        let nodes = (1..=cluster.count()?).map(|node| open(cluster, node));
         Ok(Twins { nodes: nodes.collect::<Result<_, _>>()?, plain })
     }
 

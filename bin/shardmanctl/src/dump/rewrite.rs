@@ -157,8 +157,16 @@ impl<'a> Rewriter<'a> {
         let mut options = Vec::new();
         if self.target == Target::Cluster {
             let root = *self.roots.entry(table.group).or_insert(&table.name);
-            let key = statement.text(clause + 4..close);
-            options.push(format!("distributed_by = {}", literal(key)));
+            // The extension chooses the operator class of an enum by itself.
+            let (mut key, mut from) = (String::new(), clause + 4);
+            while let Some(class) = statement.find(from, "shardman . label_ops") {
+                key += statement.text(from..class);
+                from = class + 3;
+            }
+            if from < close {
+                key += statement.text(from..close);
+            }
+            options.push(format!("distributed_by = {}", literal(&key)));
             options.push(match root == table.name {
                 true => format!("num_parts = {}", table.parts),
                 false => format!("colocate_with = {}", literal(root)),

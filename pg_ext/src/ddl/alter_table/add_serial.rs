@@ -104,6 +104,7 @@ impl AddedSerials {
                 names_before: Vec::new(),
                 names_after: Vec::new(),
                 overloads: None,
+                enables_keys: None,
                 subject: Subject::default(),
                 is_about_managed_role: false,
                 new_constraints: Vec::new(),

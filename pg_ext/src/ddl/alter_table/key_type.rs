@@ -15,9 +15,10 @@ use pgrx::pg_sys::{self, AlterTableCmd, Node, NodeTag, Oid};
 
 use super::computed_values::analyse_using;
 use crate::catalog::distribution_key::key_columns;
-use crate::catalog::key_types::{check_key_type, hashed_as};
+use crate::catalog::key_types::hashed_as;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{queries, registry};
+use crate::ddl::common::partition_key::check_distribution_type;
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::redistribute;
 
@@ -141,7 +142,7 @@ unsafe fn keeps_hash(rel: Oid, command: *mut AlterTableCmd) -> Result<bool, Repo
         let (old, _, collation) = syscache::column_typing(rel, number);
         let new_collation =
             pg_sys::GetColumnDefCollation(std::ptr::null_mut(), (*command).def.cast(), new);
-        check_key_type(&text_of((*command).name), new)?;
+        check_distribution_type(&text_of((*command).name), new)?;
         Ok(hashed_as(old) == hashed_as(new)
             && new_collation == collation
             // The planner removes the check of a length that no value can exceed.

@@ -1,6 +1,7 @@
 //! What `ALTER TABLE` may do to a sharded table.
 
 pub mod add_serial;
+pub mod all_triggers;
 pub mod computed_values;
 pub mod key_type;
 mod node_dependence;
@@ -19,7 +20,6 @@ use crate::catalog::distribution_key::key_columns;
 use crate::catalog::registry;
 use crate::ddl::common::parse_tree::strings_of;
 use crate::settings;
-use crate::tables::references;
 
 /// Checks an ALTER TABLE (or ALTER INDEX) of a sharded table, and returns how to treat its remote partitions.
 ///
@@ -46,19 +46,6 @@ pub unsafe fn check(
                 | Alter::AT_DetachPartitionFinalize => {
                     return Err(refused("attach or detach partitions of a sharded table")
                         .detail("A sharded table has all its partitions from the start."));
-                }
-                Alter::AT_DisableTrigAll if references::has_cross_node_key(rel)? => {
-                    return Err(refused("disable all triggers of a sharded table that has a foreign key between nodes")
-                        .detail("The foreign key cannot be switched off.")
-                        .hint("Use DISABLE TRIGGER USER, or drop the foreign key and add it again afterwards."));
-                }
-                // The triggers of a colocated key are the partitions' own, and would stay enabled.
-                Alter::AT_DisableTrigAll => {
-                    if let Some(key) = references::key_with_action_on(rel)? {
-                        return Err(refused("disable all triggers of a sharded table that a foreign key with an action references")
-                            .detail(format!("Foreign key \"{key}\" would go on changing the referencing rows."))
-                            .hint("Use DISABLE TRIGGER USER, or drop the foreign key and add it again afterwards."));
-                    }
                 }
                 Alter::AT_SetUnLogged => {
                     return Err(refused("make a sharded table unlogged")

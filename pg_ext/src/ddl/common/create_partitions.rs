@@ -4,6 +4,7 @@ use cluster::sharding::TableDefinition;
 use pg::Report;
 use pgrx::prelude::*;
 
+use super::keyless::hash_enums_by_label;
 use crate::catalog::grantors::run_attachment;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::parent_of_definition;
@@ -26,6 +27,7 @@ pub fn create_from_definition(definition: &TableDefinition) -> Result<(), Report
     if definition.is_replicated() {
         return replicated::register(definition.table_id, rel, definition.log);
     }
+    hash_enums_by_label(rel)?;
     let borrowed = SchemaRights::borrow()?;
     for statement in definition.local_leaf_statements(me) {
         Spi::run(&statement)?;

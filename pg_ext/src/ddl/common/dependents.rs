@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 use crate::catalog::{self, ActingAs, check_printable_views, queries};
 use crate::schema_change::dependencies::always;
 use crate::schema_change::send::{provide_elsewhere, send_to_all};
+use crate::tables::references::refuse_disabled_keys;
 
 /// A foreign key to a replaced table from one that is not replaced.
 pub struct Referencing {
@@ -70,6 +71,7 @@ pub fn hold_schema(schema: pg_sys::Oid) -> Result<(), Report> {
 /// they can be replaced: they are no session's own, and no type of a column goes with the table.
 pub fn refuse_dependents(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<(), Report> {
     rels.iter().copied().try_for_each(refuse_subscribed)?;
+    refuse_disabled_keys(&rels)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     // The transaction gets no id: others would wait for its end.
     let obstacle = queries::look_up::<String>(
@@ -98,6 +100,13 @@ pub fn refuse_dependents(rels: Vec<pg_sys::Oid>, takes_views: bool) -> Result<()
                        AND d.refclassid OPERATOR(pg_catalog.=) ANY ('{pg_catalog.pg_type, pg_catalog.pg_class}'::pg_catalog.regclass[])
              WHERE $2 AND t.typrelid OPERATOR(pg_catalog.=) ANY ($1)
                AND d.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_proc'::pg_catalog.regclass
+             UNION ALL
+             SELECT pg_catalog.format('Policy %I on table %s reads table %s.', p.polname, p.polrelid::pg_catalog.regclass,
+                                      d.refobjid::pg_catalog.regclass)
+             FROM pg_catalog.pg_policy AS p
+                  JOIN pg_catalog.pg_depend AS d ON d.objid OPERATOR(pg_catalog.=) p.oid AND d.classid OPERATOR(pg_catalog.=) p.tableoid
+             WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_class'::pg_catalog.regclass
+               AND d.refobjid OPERATOR(pg_catalog.=) ANY ($1) AND p.polrelid OPERATOR(pg_catalog.<>) ALL ($1)
              UNION ALL
              SELECT pg_catalog.format('Publication %I has table %s.', p.pubname, r.prrelid::pg_catalog.regclass)
              FROM pg_catalog.pg_publication_rel AS r JOIN pg_catalog.pg_publication AS p ON p.oid OPERATOR(pg_catalog.=) r.prpubid

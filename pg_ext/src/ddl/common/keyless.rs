@@ -18,6 +18,7 @@ use pgrx::prelude::*;
 
 use super::step::{Finish, NewTable, Step};
 use crate::catalog::distribution_key::is_whole;
+use crate::catalog::enum_keys::{is_enum, label_class};
 use crate::catalog::key_types::check_key_type;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::is_leaf_schema;
@@ -61,6 +62,8 @@ pub struct Keyless {
     key: Vec<i16>,
     /// Whether the key's columns may be changed or dropped meanwhile.
     may_change: bool,
+    /// Whether a column of the key may be an enum afterwards. A table with one partition rather gets another key.
+    takes_enums: bool,
 }
 
 impl Keyless {
@@ -70,7 +73,8 @@ impl Keyless {
         locks::lock_relation(parent, lock);
         let key = key_of(parent)?;
         if may_change { write_key(parent, &[]) } else { write_width(parent, 0) }?;
-        Ok(Keyless { parent, key, may_change })
+        let takes_enums = may_change && (!is_whole_table(parent)? || has_enum(parent, &key));
+        Ok(Keyless { parent, key, may_change, takes_enums })
     }
 
     /// Gives the parent a partition key again.
@@ -79,11 +83,13 @@ impl Keyless {
         if !self.may_change {
             return write_width(self.parent, self.key.len() as i16);
         }
-        let columns = possible_keys(self.parent)?;
-        let kept = self.key.iter().filter_map(|old| columns.iter().find(|it| it.number == *old));
-        let mut key: Vec<_> = kept.copied().collect();
+        let for_enums =
+            (self.takes_enums && has_enum(self.parent, &self.key)).then(label_class).transpose()?;
+        let mut key = Vec::from_iter(
+            self.key.iter().filter_map(|it| KeyColumn::of(self.parent, *it, for_enums)),
+        );
         if key.is_empty() {
-            key.extend(columns.first());
+            key.extend(possible_keys(self.parent)?.first());
         }
         if key.is_empty() {
             return Err(Report::not_supported(format!(
@@ -94,6 +100,15 @@ impl Keyless {
         }
         write_key(self.parent, &key)
     }
+}
+
+/// Has a new parent, which has no partitions yet, hash the enums in its key by their labels.
+pub fn hash_enums_by_label(parent: pg_sys::Oid) -> Result<(), Report> {
+    if has_enum(parent, &key_of(parent)?) { Keyless::begin(parent, true)?.back() } else { Ok(()) }
+}
+
+fn has_enum(rel: pg_sys::Oid, key: &[i16]) -> bool {
+    key.iter().any(|number| *number > 0 && is_enum(syscache::column_typing(rel, *number).0))
 }
 
 /// Columns that can be distribution columns, the first one of the primary key first.
@@ -111,7 +126,7 @@ fn possible_keys(rel: pg_sys::Oid) -> Result<Vec<KeyColumn>, Report> {
         &[rel.into()],
     )?;
     let columns = columns.required("the list of columns")?.into_iter();
-    Ok(columns.filter_map(|number| KeyColumn::of(rel, number)).collect())
+    Ok(columns.filter_map(|number| KeyColumn::of(rel, number, None)).collect())
 }
 
 /// A column of a partition key, with its hash operator class and collation.
@@ -123,10 +138,15 @@ struct KeyColumn {
 }
 
 impl KeyColumn {
-    /// `None` if the column cannot be hashed.
+    /// `None` if the column was dropped or cannot be hashed. An enum can if there is an operator class `for_enums`.
     #[allow(unsafe_code)]
-    fn of(rel: pg_sys::Oid, number: i16) -> Option<Self> {
+    fn of(rel: pg_sys::Oid, number: i16, for_enums: Option<pg_sys::Oid>) -> Option<Self> {
         let (type_oid, _, collation) = syscache::column_typing(rel, number);
+        if type_oid == pg_sys::InvalidOid {
+            return None;
+        } else if is_enum(type_oid) {
+            return Some(KeyColumn { number, class: for_enums?, collation });
+        }
         // SAFETY: the lookup takes any OIDs.
         let class = unsafe { pg_sys::GetDefaultOpClass(type_oid, pg_sys::HASH_AM_OID) };
         check_key_type("", type_oid).ok()?;

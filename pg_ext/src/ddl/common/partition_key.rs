@@ -7,7 +7,10 @@ use pgrx::prelude::*;
 
 use super::key_expression::{UNSTABLE_CAST, has_unstable_cast};
 use crate::catalog::distribution_key::stored_expressions;
+use crate::catalog::enum_keys::is_enum;
+use crate::catalog::key_types::check_key_type;
 use crate::catalog::queries;
+use crate::node::serving::needs_catalog_0_3;
 
 const STRATEGY: &str = "SELECT partstrat::text FROM pg_partitioned_table WHERE partrelid = $1";
 const COLUMN_TYPES: &str = "
@@ -59,4 +62,12 @@ fn refusal(rel: Oid, reason: &str) -> Report {
     ))
     .detail(reason)
     .hint("Partition by a column of another type, such as text.")
+}
+
+/// Checks the type of a column by which a user distributes a table.
+pub fn check_distribution_type(column: &str, type_oid: Oid) -> Result<(), Report> {
+    match is_enum(type_oid) {
+        true => needs_catalog_0_3("an enum as a distribution column"),
+        false => check_key_type(column, type_oid),
+    }
 }

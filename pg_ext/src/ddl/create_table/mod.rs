@@ -36,6 +36,7 @@ use crate::catalog::key_types::{check_key_collation, check_key_type, hashed_as};
 use crate::catalog::{next_table_id, read_definition, registry, relation, replica_levels};
 use crate::ddl::common::options::without_shardman_options;
 use crate::ddl::common::parse_tree::{NewRelation, strings_of};
+use crate::ddl::common::partition_key::check_distribution_type;
 use crate::ddl::common::placement::no_active_node;
 use crate::ha::replicas;
 use crate::node::identity;
@@ -200,7 +201,11 @@ impl CreatedTable {
         let key = columns.iter().map(|column| key_column(rel, column));
         let key = key.collect::<Result<Vec<_>, _>>()?;
         for (column, (type_oid, collation)) in columns.iter().zip(&key) {
-            check_key_type(column, *type_oid)?;
+            match self.distribution.expression {
+                // An expression could read the OID of an enum's value.
+                Some(_) => check_key_type(column, *type_oid)?,
+                None => check_distribution_type(column, *type_oid)?,
+            }
             if self.num_parts > 1 {
                 check_key_collation(column, *type_oid, *collation)?;
             }
@@ -436,7 +441,7 @@ unsafe fn check_column(statement: *mut pg_sys::CreateStmt, column: &str) -> Resu
         if is_serial(definition) {
             return Ok(());
         }
-        check_key_type(column, pg_sys::typenameTypeId(std::ptr::null_mut(), type_name))
+        check_distribution_type(column, pg_sys::typenameTypeId(std::ptr::null_mut(), type_name))
     }
 }
 

@@ -72,7 +72,7 @@ fn add_missing(rel: Oid, partition: Option<u16>, validates: bool) -> Result<(), 
         }
         link_to_parent(key.leaf, key.constraint, !validates && key.is_valid())?;
     }
-    Ok(())
+    references::disable_new_triggers()
 }
 
 fn missing_keys(rel: Oid, partition: Option<u16>) -> Result<Vec<Missing>, Report> {

@@ -14,6 +14,7 @@ use pg::{Report, rows, syscache};
 use pgrx::prelude::*;
 
 use super::changed::changed_object;
+use crate::catalog::distribution_key::key_columns;
 use crate::catalog::{catalog, queries, ranges, registry};
 use crate::ddl::common::drop_permit::is_permitted;
 use crate::ddl::common::in_use::{check_group_not_moving, in_use, with_log_or_replicas};
@@ -114,6 +115,7 @@ impl TypeChange {
     /// Prepares all tables for the change. The transaction holds the DDL lock.
     pub fn prepare(&self) -> Result<(), Report> {
         self.refuse_while_copied()?;
+        self.refuse_renaming_in_key()?;
         settle(&self.tables.iter().map(|(rel, _)| *rel).collect::<Vec<_>>())?;
         let statements = self.for_bounds()?;
         if statements.is_empty() { Ok(()) } else { note_everywhere("bounds of ranges", statements) }
@@ -152,8 +154,28 @@ impl TypeChange {
     /// A table that the change would harm without [`TypeChange::prepare`].
     pub(super) fn table_to_prepare(&self) -> Result<Option<pg_sys::Oid>, Report> {
         self.refuse_while_copied()?;
+        self.refuse_renaming_in_key()?;
         let (lagging, has_bounds) = (with_log_or_replicas()?, !self.for_bounds()?.is_empty());
         Ok(self.tables.iter().map(|(rel, _)| *rel).find(|rel| has_bounds || lagging.contains(rel)))
+    }
+
+    fn refuse_renaming_in_key(&self) -> Result<(), Report> {
+        let registry = registry()?;
+        let tables = self.tables.iter().filter(|_| matches!(self.bounds, Bounds::Renamed { .. }));
+        for table in tables.filter_map(|(rel, _)| registry.table_of(*rel)) {
+            let type_of = |name: &str| {
+                syscache::column_typing(table.rel, syscache::column_number(table.rel, name)).0
+            };
+            if key_columns(table)?.iter().any(|name| type_of(name) == self.id) {
+                return Err(Report::not_supported(format!(
+                    "cannot rename a value of an enum by which table {} is distributed",
+                    printed_name(table.rel)
+                ))
+                .detail("Its rows would belong to other partitions.")
+                .hint("Add a value with the new name, and update the rows."));
+            }
+        }
+        Ok(())
     }
 
     fn refuse_while_copied(&self) -> Result<(), Report> {

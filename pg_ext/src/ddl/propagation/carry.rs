@@ -27,6 +27,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{definition_of, registry};
 use crate::ddl::alter_table::add_serial::{self, AddedSerials};
+use crate::ddl::alter_table::all_triggers;
 use crate::ddl::alter_table::computed_values::{self, Received, Values};
 use crate::ddl::common::align::align;
 use crate::ddl::common::broadcast_state::is_broadcasting;
@@ -232,6 +233,7 @@ unsafe fn carry(
             names_before: Vec::new(),
             names_after: Vec::new(),
             overloads: None,
+            enables_keys: None,
             // SAFETY: `node` is the utility statement of `pstmt`.
             subject: unsafe { subject_of(node) }?,
         },
@@ -308,6 +310,9 @@ unsafe fn carry(
             match (*node).type_ {
                 pg_sys::NodeTag::T_AlterTableStmt if is_replicated => {
                     foreign_keys::refuse_reference_from_outside(node)?;
+                    here.carried.enables_keys = all_triggers::enables_keys(node.cast(), rel)?;
+                    // A node must catch up under the keys that were in force for the rows that it has missed.
+                    here.carried.needs_every_node |= here.carried.enables_keys.is_some();
                     if registry.logged_of(rel).is_some() {
                         foreign_keys::fence_referenced(node)?;
                         if may_drop_keys(node.cast()) {
@@ -329,6 +334,7 @@ unsafe fn carry(
                 }
                 pg_sys::NodeTag::T_AlterTableStmt => {
                     here.carried.foreign_leaves = alter_table::check(node.cast(), rel)?;
+                    here.carried.enables_keys = all_triggers::enables_keys(node.cast(), rel)?;
                     let values = computed_values::compute(node.cast(), query, rel)?;
                     values.of_each_node.first().map_or(Ok(()), |it| Err(it.refusal()))?;
                     here.carried.computed = values.computed;
@@ -417,6 +423,7 @@ impl CarriedHere {
             alter::check_key_values(rel, &self.values)?;
             carried.new_constraints = new_constraints(rel, &self.constraints_before)?;
             align(Some(rel).filter(|_| !carried.is_about_several))?;
+            all_triggers::finish(rel, carried.enables_keys)?;
             foreign_keys::follow()?;
             share_used_sequences(rel)?;
             check_result(rel)?;
@@ -504,6 +511,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
     if let Some(rel) = rel {
         align(Some(rel).filter(|_| !carried.is_about_several))?;
+        all_triggers::finish(rel, carried.enables_keys)?;
         foreign_keys::follow()?;
         // The coordinator does not know the keys of this node's ordinary tables.
         if !schema_change::is_replaying() {

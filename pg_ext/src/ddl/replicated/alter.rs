@@ -81,10 +81,6 @@ pub unsafe fn check_alter(
                 {
                     return Err(keeps_copies_equal());
                 }
-                Alter::AT_EnableTrigAll | Alter::AT_DisableTrigAll => {
-                    return Err(keeps_copies_equal()
-                        .hint("Name the triggers, or use DISABLE TRIGGER USER."));
-                }
                 Alter::AT_AddColumn => {
                     let column: *mut pg_sys::ColumnDef = (*command).def.cast();
                     may_differ |= cells::<pg_sys::Constraint>((*column).constraints)

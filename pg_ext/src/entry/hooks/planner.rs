@@ -30,7 +30,7 @@ use crate::node::{identity, serving};
 use crate::rpc::effective_user;
 use crate::rpc::node_session::wait_in_recv;
 use crate::settings;
-use crate::tables::{replicated, sequence, unique, via_parent};
+use crate::tables::{current_of, replicated, sequence, unique, via_parent};
 
 static mut PREVIOUS: pg_sys::planner_hook_type = None;
 
@@ -309,6 +309,7 @@ unsafe fn before(
                     false => planning.may_refuse_merge = merges,
                 }
             }
+            current_of::rewrite(planning.query)?;
             planning.is_partitionwise = true;
             partitionwise::switch_on();
         }

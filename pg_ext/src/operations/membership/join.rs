@@ -46,6 +46,7 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change::dependencies::always;
 use crate::schema_change::{self, lock_ddl};
+use crate::tables::references::refuse_disabled_keys;
 use crate::tables::replicated::{self, InitialCopy};
 
 /// Brings the server reached by `connstr` in. Returns its id once it is active
@@ -55,6 +56,8 @@ pub fn add_node(connstr: &str) -> Result<NodeId, Report> {
     let Some((token, schema)) = schema_change::current() else {
         return Err(refused(&Refusal::Ddl(DdlRefusal::TokenRevoked)));
     };
+    // Keys may have been disabled while this session waited for the DDL lock.
+    refuse_disabled_keys(&registry()?.relations())?;
     // Connect now, before writers are blocked.
     let mut others = AutonomousConnection::to_others(None)?;
     let is_continued = join_resume::has_tables(&mut session)?;
@@ -112,6 +115,7 @@ fn add_member(
 
     if state == NodeState::Joining {
         check_managed_roles(&mut newcomer, &address)?;
+        refuse_disabled_keys(&registry()?.relations())?;
     }
 
     let record = admit(&address, theirs.system_identifier, state)?;

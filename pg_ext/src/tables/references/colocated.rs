@@ -14,10 +14,11 @@ use pgrx::pg_sys::{self, Oid, TupleTableSlot};
 use super::actions::{Event, Scope};
 use super::cache::{Cache, get_or_load};
 use super::canonical::Canonical;
+use super::disabled::is_enforced;
 use super::enforcement::act;
 use super::key::{End, ForeignKey, PG_CONSTRAINT, key_of};
 use super::lookup::{Values, without_nulls};
-use super::trigger::{are_keys_enforced, key_in};
+use super::trigger::key_in;
 use crate::catalog::queries;
 
 /// The number of referenced rows for which one statement acts. A cascade compares each row with all of their keys.
@@ -53,14 +54,14 @@ impl ColocatedActions {
         old: *mut TupleTableSlot,
         new: *mut TupleTableSlot,
     ) -> Result<(), Report> {
-        if !are_keys_enforced() {
-            return Ok(());
-        }
         let event = if new.is_null() { Event::Delete } else { Event::Update };
         let mut changes = Vec::new();
         // SAFETY: the table is open.
         let rel = unsafe { (*table).rd_id };
         for key in colocated_keys(rel)?.iter().filter(|key| event.action_of(key).changes_rows()) {
+            if !is_enforced(rel, key.constraint)? {
+                continue;
+            }
             // SAFETY: a slot that is not null holds a row of the table.
             let [old, new] = [old, new].map(|row| match row.is_null() {
                 true => Vec::new(),

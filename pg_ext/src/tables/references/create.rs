@@ -10,6 +10,7 @@ use pg::strings::string_node;
 use pgrx::pg_sys::{DependencyType, ObjectAddress, Oid};
 use pgrx::prelude::*;
 
+use super::disabled::disable_new_triggers;
 use super::key::{End, PG_CONSTRAINT, key_of};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::ranges::has_ranges;
@@ -66,7 +67,7 @@ pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
         }
         create(constraint, &due);
     }
-    Ok(())
+    disable_new_triggers()
 }
 
 /// Whether a table of a foreign key has ranges. Refuses such a key if it is deferrable: at the commit, a node could not

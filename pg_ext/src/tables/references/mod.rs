@@ -17,6 +17,7 @@ mod cache;
 mod canonical;
 mod colocated;
 mod create;
+mod disabled;
 mod enforcement;
 mod histories;
 mod key;
@@ -34,6 +35,9 @@ use crate::txn::statement_snapshot;
 pub use colocated::ColocatedActions;
 pub use create::{
     create_triggers, drop_triggers_of, has_cross_node_key, update_all_triggers, update_triggers,
+};
+pub use disabled::{
+    disable_new_triggers, has_disabled_keys, refuse_disabled_keys, set_keys_enabled,
 };
 pub use enforcement::{enforce_pending, is_acting};
 pub use key::End;

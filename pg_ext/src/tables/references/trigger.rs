@@ -8,6 +8,7 @@ use pg::Report;
 use pgrx::pg_sys::{Datum, HeapTuple};
 use pgrx::prelude::*;
 
+use super::disabled::is_enforced;
 use super::enforcement::check_early;
 use super::key::{Action, Column, End, ForeignKey, key_of};
 use super::lookup::without_nulls;
@@ -87,9 +88,6 @@ pub unsafe fn record_move(
     partition: &pg_sys::ResultRelInfo,
     new: *mut pg_sys::TupleTableSlot,
 ) -> Result<(), Report> {
-    if !are_keys_enforced() {
-        return Ok(());
-    }
     let old = partition.ri_oldTupleSlot;
     // SAFETY: the slot is null until the executor puts the old version of an updated row into it.
     if unsafe { old.as_ref() }
@@ -98,6 +96,9 @@ pub unsafe fn record_move(
         return Ok(());
     }
     for (constraint, is_between_nodes) in moved::restricting_keys(table)?.iter().copied() {
+        if !is_enforced(table, constraint)? {
+            continue;
+        }
         let key = key_of(constraint)?;
         // SAFETY: both slots are filled with rows of the open partition.
         let [old, new] = [old, new]
@@ -112,12 +113,6 @@ pub unsafe fn record_move(
         }
     }
     Ok(())
-}
-
-/// Whether the triggers of foreign keys fire under the session's `session_replication_role`.
-pub fn are_keys_enforced() -> bool {
-    // SAFETY: only this process's main thread writes the setting.
-    unsafe { pg_sys::SessionReplicationRole as u32 != pg_sys::SESSION_REPLICATION_ROLE_REPLICA }
 }
 
 /// The key's columns of the row in a slot, as text that means the same on every node.

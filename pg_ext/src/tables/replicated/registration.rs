@@ -54,12 +54,14 @@ fn add_triggers(rel: pg_sys::Oid) -> Result<(), Report> {
     ] {
         Spi::run(&format!("CREATE TRIGGER {TRIGGER_PREFIX}{clause}"))?;
     }
-    Spi::run_with_args(
-        "UPDATE pg_catalog.pg_trigger SET tgisinternal = true, tgenabled = 'A'
-         WHERE tgrelid OPERATOR(pg_catalog.=) $1
-           AND tgfoid OPERATOR(pg_catalog.=) ANY (ARRAY[
-               'shardman.lock_replicated_table()'::pg_catalog.regprocedure,
-               'shardman.replicate_changes()'::pg_catalog.regprocedure]::pg_catalog.oid[])",
+    keep_triggers_firing(rel)
+}
+
+/// Makes the table's replication triggers internal ones that always fire.
+pub fn keep_triggers_firing(rel: pg_sys::Oid) -> Result<(), Report> {
+    queries::write_pinned(
+        "UPDATE pg_trigger SET tgisinternal = true, tgenabled = 'A'
+         WHERE tgrelid = $1 AND tgfoid IN ('shardman.lock_replicated_table'::regproc, 'shardman.replicate_changes'::regproc)",
         &[rel.into()],
     )?;
     syscache::invalidate_relation(rel);

@@ -164,22 +164,13 @@ pub unsafe fn is_required_by(part: *mut Query) -> Result<bool, Report> {
             cells::<TargetEntry>(assignments).any(|it| {
                 !(*it).resjunk
                     && (*it).resno == number
-                    && !(may_repeat_key && is_column((*it).expr.cast(), number))
+                    && !(may_repeat_key
+                        && fdw::OwnColumn::of((*it).expr.cast())
+                            .is_some_and(|it| it.number == number))
             })
         };
         Ok(key.iter().any(is_assigned)
             || fdw::triggers_assign(rel, &commands, &key)
             || unique::needs_finished_rows(part)?)
-    }
-}
-
-/// Whether an expression is the column with this number.
-///
-/// SAFETY: `value` is a valid expression.
-unsafe fn is_column(value: *mut pg_sys::Node, number: i16) -> bool {
-    // SAFETY: the cast follows the tag.
-    unsafe {
-        pgrx::is_a(value, pg_sys::NodeTag::T_Var)
-            && (*value.cast::<pg_sys::Var>()).varattno == number
     }
 }

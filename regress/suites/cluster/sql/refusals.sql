@@ -49,8 +49,6 @@ CREATE DOMAIN my_mood AS mood;
 \echo :SQLSTATE
 CREATE TYPE with_mood AS (i int, m mood);
 \echo :SQLSTATE
-CREATE TABLE no (id int, m mood) WITH (distributed_by = 'm');
-\echo :SQLSTATE
 CREATE TABLE no (id int, m my_mood) WITH (distributed_by = 'm');
 \echo :SQLSTATE
 CREATE TABLE no (id int, m mood[]) WITH (distributed_by = 'm');

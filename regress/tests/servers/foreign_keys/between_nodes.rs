@@ -301,10 +301,6 @@ fn triggers_come_back(cluster: &TestCluster) -> anyhow::Result<()> {
     let triggers = "SELECT string_agg(concat(tgrelid::regclass, tgtype), ' ' ORDER BY tgrelid::regclass::text, tgtype) FROM pg_trigger
                     WHERE tgfoid::regproc::text LIKE 'shardman.keep_ref%'";
     let before = session.value(triggers)?;
-    for table in ["parent", "child"] {
-        let disable = format!("ALTER TABLE {table} DISABLE TRIGGER ALL");
-        assert_eq!(cluster.superuser(2)?.failure(&disable)?.code().code(), "0A000");
-    }
     cluster.superuser(2)?.run("SET allow_system_table_mods = on;
                  WITH gone AS (DELETE FROM pg_trigger WHERE tgfoid::regproc::text LIKE 'shardman.keep_ref%' RETURNING oid)
                  DELETE FROM pg_depend USING gone WHERE classid = 'pg_trigger'::regclass AND objid = gone.oid")?;

@@ -262,3 +262,38 @@ fn a_table_whose_owner_has_revoked_its_own_rights_keeps_no_job_going() -> anyhow
     assert_eq!(session.failure("ALTER TABLE t SET (num_parts = 3)")?.code().code(), "42501");
     session.run("DROP TABLE t")
 }
+
+#[test]
+fn a_table_has_statistics_when_its_rows_have_been_distributed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run("CREATE TABLE t (id int PRIMARY KEY) WITH (autovacuum_enabled = off); INSERT INTO t SELECT generate_series(1, 2000)")?;
+    for change in [
+        "BEGIN; SELECT shardman.distribute_table('t', 'id', 2); COMMIT",
+        "ALTER TABLE t SET (num_parts = 4)",
+        "BEGIN; ALTER TABLE t SET (num_parts = 3); COMMIT",
+    ] {
+        session.run(change)?;
+        let counted = |node| {
+            cluster.session(node)?.integer("SELECT sum(reltuples) FROM pg_partition_tree('t') JOIN pg_class ON oid = relid WHERE relkind = 'r'")
+        };
+        assert_eq!(counted(1)? + counted(2)?, 2000, "{change}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_policy_of_another_table_is_named_before_rows_are_copied() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2);
+         CREATE TABLE u (id int); CREATE POLICY known ON u USING (id IN (TABLE t))",
+    )?;
+    let refused = session.failure("ALTER TABLE t SET (num_parts = 3)")?;
+    assert!(
+        refused.detail().is_some_and(|it| it.starts_with("Policy known on table")),
+        "{refused:?}"
+    );
+    Ok(())
+}
