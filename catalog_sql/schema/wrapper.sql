@@ -52,3 +52,8 @@ CREATE FUNCTION shardman.newest_version(leaf regclass, place bigint) RETURNS big
     LANGUAGE c STRICT STABLE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'newest_version_wrapper';
 COMMENT ON FUNCTION shardman.newest_version(regclass, bigint) IS 'internal: where a locked row of a partition is now, asked by other nodes';
 GRANT EXECUTE ON FUNCTION shardman.newest_version(regclass, bigint) TO PUBLIC;
+
+CREATE FUNCTION shardman.own_keys(list anyarray, rel oid, modulus integer, remainder integer) RETURNS anyarray
+    LANGUAGE c STRICT STABLE PARALLEL SAFE AS 'MODULE_PATHNAME', 'own_keys_wrapper';
+COMMENT ON FUNCTION shardman.own_keys(anyarray, oid, integer, integer) IS 'internal: the values of a list that a hash partition of a table can have';
+GRANT EXECUTE ON FUNCTION shardman.own_keys(anyarray, oid, integer, integer) TO PUBLIC;

@@ -1194,3 +1194,8 @@ GRANT EXECUTE ON FUNCTION shardman.hash_label(anyenum, bigint) TO PUBLIC;
 -- For partition keys only, which need no function 1.
 CREATE OPERATOR CLASS shardman.label_ops FOR TYPE anyenum USING hash AS
     OPERATOR 1 pg_catalog.=(anyenum, anyenum), FUNCTION 2 shardman.hash_label(anyenum, bigint);
+
+CREATE FUNCTION shardman.own_keys(list anyarray, rel oid, modulus integer, remainder integer) RETURNS anyarray
+    LANGUAGE c STRICT STABLE PARALLEL SAFE AS 'MODULE_PATHNAME', 'own_keys_wrapper';
+COMMENT ON FUNCTION shardman.own_keys(anyarray, oid, integer, integer) IS 'internal: the values of a list that a hash partition of a table can have';
+GRANT EXECUTE ON FUNCTION shardman.own_keys(anyarray, oid, integer, integer) TO PUBLIC;

@@ -25,7 +25,7 @@ pub use modify::{
     truncate_statement, update_statement,
 };
 pub use order::{Bound, SortKey, limit_clause};
-pub use parameters::{Parameters, typed, without_domain_check};
+pub use parameters::{Parameters, can_be_parameter, typed, without_domain_check};
 pub use query::{RemoteQuery, query_statement, state_function};
 pub use select::{RowLock, Select, select_statement};
 pub use statement::statement;

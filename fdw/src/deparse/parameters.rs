@@ -91,24 +91,11 @@ impl Parameters {
     pub unsafe fn number_operand(&mut self, expression: *mut Node) -> *mut Node {
         // SAFETY: `expression` is a valid expression tree.
         unsafe {
-            if self.takes(expression) { self.value(expression) } else { self.number(expression) }
-        }
-    }
-
-    /// Whether the node is a value to be sent. A collation of its own would be lost, and a type that is not built in
-    /// may not be known on the remote side.
-    unsafe fn takes(&self, node: *mut Node) -> bool {
-        // SAFETY: the cast follows the tag.
-        unsafe {
-            if !self.takes_constants || (*node).type_ != NodeTag::T_Const {
-                return false;
+            if self.takes_constants && can_be_parameter(expression) {
+                self.value(expression)
+            } else {
+                self.number(expression)
             }
-            let constant = node.cast::<pg_sys::Const>();
-            let collation = (*constant).constcollid;
-            !(*constant).constisnull
-                && matches!(collation, pg_sys::InvalidOid | pg_sys::DEFAULT_COLLATION_OID)
-                && is_builtin((*constant).consttype)
-                && wire_format((*constant).consttype) == Format::Binary
         }
     }
 
@@ -141,6 +128,23 @@ impl Parameters {
             (*self.found).length
         }
     }
+}
+
+/// Whether a node is a constant that can be sent as a parameter. A collation of its own would be lost, and a type that
+/// is not built in may not be known on the remote side.
+///
+/// # Safety
+/// `node` is a valid expression.
+pub unsafe fn can_be_parameter(node: *mut Node) -> bool {
+    // SAFETY: the cast follows the tag.
+    let constant =
+        unsafe { pgrx::is_a(node, NodeTag::T_Const).then(|| &*node.cast::<pg_sys::Const>()) };
+    constant.is_some_and(|it| {
+        !it.constisnull
+            && matches!(it.constcollid, pg_sys::InvalidOid | pg_sys::DEFAULT_COLLATION_OID)
+            && is_builtin(it.consttype)
+            && wire_format(it.consttype) == Format::Binary
+    })
 }
 
 /// A parameter with its type, if that is one that a user made: the other side is not sent its OID, and

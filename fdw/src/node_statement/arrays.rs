@@ -119,12 +119,24 @@ impl Owners<'_> {
     /// # Safety
     /// `values` has a valid value for each column, or `None` for NULL.
     pub unsafe fn owner(&mut self, values: &[Option<pg_sys::Datum>]) -> NodeId {
-        let mut nulls: Vec<_> = values.iter().map(Option::is_none).collect();
-        let mut values: Vec<_> = values.iter().map(|value| value.unwrap_or(NOTHING)).collect();
-        let (functions, collations) = (self.functions.as_mut_ptr(), self.collations.as_mut_ptr());
         // SAFETY: `values` has a valid value for each column, or `None` for NULL.
-        let hash = unsafe { hash_of_values(&mut values, &mut nulls, functions, collations) };
+        let hash = unsafe { self.hash(values) };
         self.placement[(hash % self.placement.len() as u64) as usize]
+    }
+
+    /// The hash whose remainder decides the partition.
+    ///
+    /// # Safety
+    /// `values` has a valid value for each column, or `None` for NULL.
+    pub unsafe fn hash(&mut self, values: &[Option<pg_sys::Datum>]) -> u64 {
+        const MOST: usize = pg_sys::PARTITION_MAX_KEYS as usize;
+        let (mut datums, mut nulls, count) = ([NOTHING; MOST], [false; MOST], values.len());
+        for (at, value) in values.iter().enumerate() {
+            (datums[at], nulls[at]) = (value.unwrap_or(NOTHING), value.is_none());
+        }
+        let (functions, collations) = (self.functions.as_mut_ptr(), self.collations.as_mut_ptr());
+        // SAFETY: each of the four arrays has an entry for each column.
+        unsafe { hash_of_values(&mut datums[..count], &mut nulls[..count], functions, collations) }
     }
 }
 

@@ -12,6 +12,7 @@ use pgrx::pg_sys::{
 };
 
 use super::explain;
+use super::key_lists::divide_key_lists;
 use super::running::{NodesScan, Running, Step};
 use super::states::stop_before_final_functions;
 use crate::custom_scan::{
@@ -81,6 +82,9 @@ unsafe fn start(node: *mut NodesScan) {
                         false => nested::replan(query, source, parameters),
                     };
                     callback(|| {
+                        if is_share {
+                            divide_key_lists(planned);
+                        }
                         if is_share && Running::of(node).has_states() {
                             stop_before_final_functions((*planned).planTree);
                         }

@@ -8,10 +8,17 @@ use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{self, Aggref, Node, NodeTag, Query, TargetEntry};
 
 use super::grouping::clause_for;
+use super::tables::{distinct_values, rows_of};
+use crate::router::column_ref::OwnColumn;
 use crate::shippable::is_extreme;
 
 /// The support function of btree operator classes that tells whether equal values are the same.
 const SAME_IF_EQUAL: i16 = 4;
+
+/// The number of rows above which a table's distinct rows are unlikely to fit into memory.
+const LARGE: f64 = 100_000.0;
+/// How often a row may be sent in vain on average, if the columns depend on each other.
+const MAX_REPETITIONS: f64 = 10.0;
 
 /// Has a fragment return each row once, if `outer`, which reads it, gives the same result then.
 ///
@@ -25,9 +32,32 @@ pub unsafe fn return_once(outer: *mut Query, fragment: *mut Query) {
             && !pg_sys::contain_volatile_functions(outer.cast())
             && !counts_rows((*outer).targetList.cast())
             && !counts_rows((*outer).havingQual)
+            && !has_few_duplicates(fragment)
         {
             return_each_once(fragment);
         }
+    }
+}
+
+/// Whether looking for duplicates among several columns of one large table would cost more than sending them.
+///
+/// SAFETY: `fragment` is valid, and its tables are locked.
+unsafe fn has_few_duplicates(fragment: *mut Query) -> bool {
+    // SAFETY: the lists hold range table entries and target entries.
+    unsafe {
+        let [table] = Vec::from_iter(cells::<pg_sys::RangeTblEntry>((*fragment).rtable))[..] else {
+            return false;
+        };
+        if (*table).rtekind != pg_sys::RTEKind::RTE_RELATION {
+            return false;
+        }
+        let rows = rows_of((*table).relid);
+        let counts = cells::<TargetEntry>((*fragment).targetList).filter_map(|it| {
+            distinct_values((*table).relid, OwnColumn::of((*it).expr.cast())?.number, rows)
+        });
+        let (combinations, greatest) =
+            counts.fold((1.0, 0.0), |(all, most), it| (all * it, it.max(most)));
+        rows > LARGE && combinations >= rows && greatest * MAX_REPETITIONS >= rows
     }
 }
 

@@ -15,6 +15,7 @@ mod apart;
 mod arrays;
 mod callbacks;
 mod claim;
+mod constants;
 mod correlated;
 mod decorrelation;
 mod distinct;
@@ -24,6 +25,7 @@ mod flatten;
 mod gather;
 mod gathered;
 mod grouping;
+mod key_lists;
 mod lift;
 mod lists;
 mod lookups;
@@ -54,7 +56,8 @@ pub use exchange::{
     KeptPart, MODE as EXCHANGE, Mode as ExchangeMode, at_subtransaction, at_transaction,
     finish as finish_scattering, forget as end_exchange, roll_back, scatter,
 };
-pub use own_partitions::{mark, parts_of_list, trust};
+pub use key_lists::{HashPartition, divide_key_lists};
+pub use own_partitions::{is_marked, mark, parts_of_list, trust};
 pub use rewrite::{Rewritten, depend_on, rewrite};
 pub use states::{combine, has_states, mark_as_begun, stop_before_final_functions};
 pub use write::Write;

@@ -16,6 +16,7 @@ use pgrx::pg_sys::{
 
 use super::apart::{Apart, Divided};
 use super::claim::claim;
+use super::constants::interchangeable_constants;
 use super::distinct::return_once;
 use super::exchange::{Exchanged, is_cheaper, is_forced, is_open};
 use super::flatten::flatten;
@@ -31,13 +32,13 @@ use super::query_checks::{no_limit, refers_to_outer_query, refused};
 use super::spread::Spread;
 use super::states::mark_as_begun;
 use super::tables::check_copies_agree;
-use super::values::{from_sources, is_read_once, steady};
+use super::values::{from_sources, is_list_of_expressions, is_read_once, steady};
 use crate::deparse::{state_function, statement};
 use crate::router::column_names::has_join_alias;
 use crate::router::column_pins::KeyValue;
 use crate::router::decision::{Named, refuse};
 use crate::router::expressions::check_expressions;
-use crate::router::gather::FROM_PARAMETERS;
+use crate::router::gather::{FIRST, FROM_PARAMETERS};
 use crate::router::hoist::Hoist;
 use crate::router::levels::Levels;
 use crate::router::partition_key::KeyColumn;
@@ -80,6 +81,8 @@ struct SplitContext {
     tables: Vec<pg_sys::Oid>,
     /// Queries whose results it reads as parameters.
     sources: Vec<*mut Query>,
+    /// The parameters that stand for sub-selects.
+    selects: Vec<i32>,
     cuts: Vec<Cut>,
     /// What the nodes exchange.
     exchanged: Vec<(usize, Vec<u8>)>,
@@ -193,6 +196,7 @@ unsafe fn split_colocated(
             columns,
             tables,
             sources,
+            selects: gathered.iter().flat_map(|it| &it.selects).map(|it| it.0).collect(),
             cuts,
             exchanged: exchange.map_or_else(Vec::new, |(_, tables)| {
                 tables.iter().map(|table| (table.column, table.name.clone())).collect()
@@ -592,6 +596,14 @@ unsafe fn finish(parts: Parts, context: &SplitContext) -> Result<*mut Query, Err
             return refuse("it writes");
         }
         let mut hoist = Hoist::default();
+        interchangeable_constants(secured.query).into_iter().for_each(|it| hoist.want(it));
+        // A list of keys is computed here in any case, to find its nodes.
+        if let [list] = &context.key[..]
+            && context.is_list
+            && is_list_of_expressions(list.value)
+        {
+            hoist.want_everywhere(list.value);
+        }
         let sent = hoist.rewrite(secured.query);
         for (_, level) in Levels::of(sent).iter() {
             check_expressions(level)?;
@@ -622,10 +634,14 @@ unsafe fn finish(parts: Parts, context: &SplitContext) -> Result<*mut Query, Err
             spread = Some(values);
         }
         let gathered = from_sources(&hoist.values)?;
-        // What is read first is divided by its rows.
-        let is_gathered = |part: &Key| gathered.iter().any(|(at, _)| Some(*at) == part.parameter);
+        // The arrays of a table that is read first must keep the same rows.
+        let is_of_table = |part: &Key| {
+            gathered.iter().any(|(at, column)| {
+                Some(*at) == part.parameter && !context.selects.contains(&(FIRST + *column as i32))
+            })
+        };
         let splits_list =
-            context.is_list && !key.iter().any(is_gathered) && is_read_once(sent, &key, count);
+            context.is_list && !key.iter().any(is_of_table) && is_read_once(sent, &key, count);
         let exchanged = context.exchanged.iter().cloned();
         let steady = steady(&hoist.values[..count]);
         let fragment = Fragment {

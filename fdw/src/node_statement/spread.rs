@@ -14,7 +14,7 @@ use pgrx::pg_sys::{self, ArrayExpr, Node, NodeTag, Query, ScalarArrayOpExpr};
 use crate::deparse::typed;
 
 /// The longest list that is spread. Beyond it each value costs more than it saves.
-const MAX_SPREAD_VALUES: usize = 32;
+pub const MAX_SPREAD_VALUES: usize = 32;
 
 /// The parameters that the values of a list are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -108,27 +108,42 @@ pub unsafe fn columns_of(entry: *mut RangeTblEntry) -> Vec<KeyColumn> {
     }
 }
 
-/// ANALYZE's estimate of a column's distinct values, from inherited statistics if there are any.
+/// ANALYZE's estimate of a column's distinct values.
 pub fn distinct_values(relid: pg_sys::Oid, number: i16, rows: f64) -> Option<f64> {
+    // SAFETY: the row is one of pg_statistic.
+    let distinct = read_statistics(relid, number, |row| unsafe {
+        (*pg_sys::GETSTRUCT(row).cast::<pg_sys::FormData_pg_statistic>()).stadistinct
+    })?;
+    // A negative value is a fraction of all rows.
+    Some(if distinct < 0.0 { -distinct * rows } else { distinct })
+}
+
+/// The share of the rows that have a column's most common value; 0 if ANALYZE has found none that stands out.
+pub fn greatest_frequency(relid: pg_sys::Oid, number: i16) -> Option<f64> {
+    let (kind, parts) = (pg_sys::STATISTIC_KIND_MCV as i32, pg_sys::ATTSTATSSLOT_NUMBERS as i32);
+    // SAFETY: the row is one of pg_statistic, and the numbers are read before they are freed.
+    read_statistics(relid, number, |row| unsafe {
+        let mut slot = pg_sys::AttStatsSlot::default();
+        pg_sys::get_attstatsslot(&raw mut slot, row, kind, pg_sys::InvalidOid, parts);
+        let greatest = if slot.nnumbers > 0 { *slot.numbers } else { 0.0 };
+        pg_sys::free_attstatsslot(&raw mut slot);
+        greatest
+    })
+}
+
+/// Reads a number from a column's row of pg_statistic, that of inherited statistics if there is one.
+fn read_statistics(
+    relid: pg_sys::Oid,
+    number: i16,
+    read: impl Fn(pg_sys::HeapTuple) -> f32,
+) -> Option<f64> {
     let cache = pg_sys::SysCacheIdentifier::STATRELATTINH as i32;
-    [true, false].into_iter().find_map(|is_inherited| {
-        // SAFETY: guarded lookups; the form is read before its release.
-        unsafe {
-            let tuple = pg_sys::SearchSysCache3(
-                cache,
-                pg_sys::Datum::from(relid),
-                pg_sys::Datum::from(number),
-                pg_sys::Datum::from(is_inherited),
-            );
-            if tuple.is_null() {
-                return None;
-            }
-            let form = pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_statistic>();
-            let distinct = f64::from((*form).stadistinct);
-            pg_sys::ReleaseSysCache(tuple);
-            // A negative value is a fraction of all rows.
-            Some(if distinct < 0.0 { -distinct * rows } else { distinct })
-        }
+    // SAFETY: the row is read before its release.
+    [true, false].into_iter().find_map(|is_inherited| unsafe {
+        let row = pg_sys::SearchSysCache3(cache, relid.into(), number.into(), is_inherited.into());
+        let found = (!row.is_null()).then(|| read(row))?;
+        pg_sys::ReleaseSysCache(row);
+        Some(found.into())
     })
 }
 

@@ -13,6 +13,7 @@ use pgrx::pg_sys::{self, Node, NodeTag, Query};
 use crate::router::decision::refuse;
 use crate::router::gather::FIRST;
 use crate::router::routed::Key;
+use crate::types::is_builtin;
 
 /// Whether the parameter of a key is one of the first `count`, which are sent, and stands in one place.
 ///
@@ -22,6 +23,19 @@ pub unsafe fn is_read_once(sent: *mut Query, key: &[Key], count: usize) -> bool 
     let [Key { parameter: Some(at), .. }] = key else { return false };
     // SAFETY: `sent` is a valid query.
     *at < count && unsafe { mentions_of(sent, *at as i32 + 1) } == 1
+}
+
+/// Whether a value is an `ARRAY[…]` that loses nothing as a parameter: its type is built in and has no collation.
+///
+/// # Safety
+/// `value` is a valid expression.
+pub unsafe fn is_list_of_expressions(value: *mut Node) -> bool {
+    // SAFETY: `value` is a valid expression.
+    unsafe {
+        (*value).type_ == NodeTag::T_ArrayExpr
+            && is_builtin(pg_sys::exprType(value))
+            && pg_sys::exprCollation(value) == pg_sys::InvalidOid
+    }
 }
 
 /// An SQL comment that names the values which are read first, or computed without any parameter of the client.

@@ -23,9 +23,9 @@ pub struct Hoist {
     assigned: Vec<*mut Node>,
     /// The index in `values` of each wanted node that has been replaced.
     met: Vec<(*mut Node, usize)>,
-    /// The hoisted parts of grouping keys. Each has one parameter everywhere, or else the other node would not
-    /// recognise a repeated key.
-    grouped: Vec<*mut Node>,
+    /// Expressions that have one parameter wherever they stand. The hoisted parts of grouping keys are among them, or
+    /// else the other node would not recognise a repeated key.
+    shared: Vec<*mut Node>,
 }
 
 impl Hoist {
@@ -34,6 +34,11 @@ impl Hoist {
         if !node.is_null() && !self.wanted.contains(&node) {
             self.wanted.push(node);
         }
+    }
+
+    /// Has an expression and all that equal it computed here, as one parameter.
+    pub fn want_everywhere(&mut self, node: *mut Node) {
+        self.shared.push(node);
     }
 
     /// Like [`Hoist::want`], for a value that is assigned directly to a column. Its parameter takes the column's type
@@ -54,7 +59,7 @@ impl Hoist {
             walk_expression(keys.cast(), |node, tag| match tag {
                 NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => Step::Skip,
                 _ if is_computed_here(node) => {
-                    self.grouped.push(node);
+                    self.shared.push(node);
                     Step::Skip
                 }
                 _ => Step::Enter,
@@ -98,8 +103,8 @@ impl Hoist {
             let is_mentioned = match (*node).type_ {
                 NodeTag::T_Param => true,
                 // Equal scalar constants are not shared: one may be a placeholder for a value that is not known yet.
-                NodeTag::T_Const | NodeTag::T_ArrayExpr => is_plain_list(node),
-                _ => self.is_grouped(node),
+                NodeTag::T_Const | NodeTag::T_ArrayExpr if is_plain_list(node) => true,
+                _ => self.is_shared(node),
             };
             is_mentioned
                 .then(|| self.values.iter().position(|v| pg_sys::equal((*v).cast(), node.cast())))
@@ -112,9 +117,9 @@ impl Hoist {
         })
     }
 
-    unsafe fn is_grouped(&self, node: *mut Node) -> bool {
+    unsafe fn is_shared(&self, node: *mut Node) -> bool {
         // SAFETY: both are valid expressions.
-        self.grouped.iter().any(|it| unsafe { pg_sys::equal(it.cast(), node.cast()) })
+        self.shared.iter().any(|it| unsafe { pg_sys::equal(it.cast(), node.cast()) })
     }
 
     /// Copies a node. `is_conditional` says that the expression around it may not evaluate it.
@@ -134,7 +139,7 @@ impl Hoist {
                 NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => {
                     replace_children(node, |child| self.copy(child, true))
                 }
-                _ if self.is_grouped(node) || !is_conditional && is_computed_here(node) => {
+                _ if self.is_shared(node) || !is_conditional && is_computed_here(node) => {
                     typed(self.take(node))
                 }
                 _ => {

@@ -6,6 +6,7 @@ pub mod coming_from;
 pub mod error_rewrite;
 mod exchange;
 pub mod hooks;
+mod key_lists;
 mod leaving_rows;
 mod merged_rows;
 mod script;

@@ -29,6 +29,7 @@ const OPEN: &[(&str, &str)] = &[
     ("name_in_hex", "it reads public catalogues with the caller's rights"),
     ("note_conflict", "it keeps its arguments in the caller's session"),
     ("on_all_nodes", "it checks for pg_monitor by the question, which `privileges` tests"),
+    ("own_keys", "it hashes its argument"),
     ("pace_copy", "it does nothing outside of a job's process"),
     ("pgzlog_check", "it runs with the caller's rights"),
     ("place", "it numbers tables for the caller's own session"),

@@ -172,3 +172,81 @@ fn ordinary_reports_take_one_request_a_node() -> anyhow::Result<()> {
     assert!(excess.is_empty(), "{excess}");
     Ok(())
 }
+
+#[test]
+fn a_partition_looks_only_for_its_own_keys_of_a_list() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (gone int, other bigint, k bigint PRIMARY KEY) WITH (distributed_by = 'k', num_parts = 8);
+         CREATE TABLE wanted (k int) WITH (replicated); INSERT INTO wanted SELECT nullif(i, 0) * 3 FROM generate_series(0, 80) AS i;
+         INSERT INTO t SELECT 0, 401 - i, i FROM generate_series(1, 400) AS i; ALTER TABLE t DROP gone;
+         CREATE INDEX ON t (other); SET enable_seqscan = off",
+    )?;
+    let list = session.value("SELECT quote_literal(array_agg(k)) FROM wanted")?;
+    let searches = "SELECT sum(pg_stat_get_xact_numscans(relid)) FROM pg_partition_tree('t_pkey')";
+    for list in [&list, "ARRAY(TABLE wanted)"] {
+        session.run("BEGIN")?;
+        let before = session.integer(searches)?;
+        assert_eq!(session.integer(&format!("SELECT sum(k) FROM t WHERE k = ANY ({list})"))?, 9720);
+        let made = session.integer(searches)? - before;
+        assert!((1..=80).contains(&made), "{made} searches for {list}");
+        assert_eq!(
+            session.integer(&format!("SELECT sum(other) FROM t WHERE other = ANY ({list})"))?,
+            9720
+        );
+        assert_eq!(
+            session.integer(&format!("SELECT count(*) FROM t WHERE k < ANY ({list})"))?,
+            239
+        );
+        session.run("COMMIT")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn statements_that_differ_in_rare_values_or_keys_are_sent_as_one_text() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (k int, rare text, skewed int) WITH (distributed_by = 'k', num_parts = 4);
+         INSERT INTO t SELECT i, i, least(i, 2000) FROM generate_series(1, 4000) AS i; ANALYZE t",
+    )?;
+    for (condition, sent, sum) in [
+        ("rare = '7'", "rare = $1", 7),
+        ("skewed = 7", "skewed = 7", 7),
+        ("k IN (1 + 1, abs(-3), 4)", "ARRAY[$1, $2, $3]", 9),
+    ] {
+        let sql = format!("SELECT sum(k) FROM t WHERE {condition}");
+        let (.., plan) = travelled(&session, &sql)?;
+        assert!(plan.lines().any(|it| it.contains("Remote SQL") && it.contains(sent)), "{plan}");
+        assert_eq!(session.integer(&sql)?, sum);
+    }
+    // Only a list that selects the nodes may be computed in advance, and only for the key may it be divided.
+    session.run(
+        "SET plan_cache_mode = force_generic_plan;
+         PREPARE guarded(int) AS SELECT count(*) FROM t WHERE $1 = 0 OR skewed IN (1, 10 / $1);
+         PREPARE twice(int) AS SELECT count(*) FROM t WHERE k IN (1, 2, $1 + 1, 4) AND 5 - skewed IN (1, 2, $1 + 1, 4)",
+    )?;
+    assert_eq!(session.integer("EXECUTE guarded(0)")?, 4000);
+    assert_eq!(session.integer("EXECUTE twice(2)")?, 4);
+    Ok(())
+}
+
+#[test]
+fn nodes_look_for_duplicates_only_where_there_may_be_many() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (k int, kind int, few int, many int) WITH (distributed_by = 'k', num_parts = 2);
+         INSERT INTO t SELECT i, i % 7, i % 100, i / 2 FROM generate_series(1, 110000) AS i; ANALYZE t",
+    )?;
+    for (column, is_distinct, count) in [("few", true, 100), ("many", false, 15714)] {
+        let sql =
+            format!("SELECT count(DISTINCT {column}) FROM t GROUP BY kind ORDER BY kind LIMIT 1");
+        let (.., plan) = travelled(&session, &sql)?;
+        assert_eq!(plan.contains("SELECT DISTINCT"), is_distinct, "{plan}");
+        assert_eq!(session.integer(&sql)?, count);
+    }
+    Ok(())
+}

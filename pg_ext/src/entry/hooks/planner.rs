@@ -145,6 +145,9 @@ unsafe fn choose_plan(
         if !(*planned).subplans.is_null() {
             guarded(|| plans::inherit_init_plan_parameters(planned));
         }
+        if planning.query != query || node_statement::is_marked(query) {
+            guarded(|| node_statement::divide_key_lists(planned));
+        }
         if planning.returns_states {
             pg::callback(|| Ok(partial_state::stop_before_final_functions(planned)?));
         }
