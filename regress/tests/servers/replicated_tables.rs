@@ -432,7 +432,6 @@ fn ddl_is_the_same_everywhere(stage: &Stage) -> anyhow::Result<()> {
         ("CREATE TABLE no (id integer PRIMARY KEY) WITH (replicated = 'perhaps')", "22023"),
         ("CREATE TEMP TABLE no WITH (replicated) AS SELECT 1", "0A000"),
         ("CREATE TABLE no () INHERITS (e)", "42809"),
-        ("ALTER TABLE e DISABLE TRIGGER ALL", "42501"),
         ("ALTER TABLE e DISABLE TRIGGER shardman_update", "42501"),
         ("ALTER TRIGGER shardman_update ON e RENAME TO mine", "2BP01"),
         ("DROP TRIGGER shardman_update ON e", "2BP01"),
@@ -445,6 +444,8 @@ fn ddl_is_the_same_everywhere(stage: &Stage) -> anyhow::Result<()> {
             assert_eq!(error.code().code(), code, "{sql}: {}", error.message());
         }
     }
+    let refused = stage.nodes[1].failure("ALTER TABLE e DISABLE TRIGGER ALL")?;
+    assert_eq!(refused.code().code(), "42501");
     stage.digest()?;
     stage.nodes[1].run("DROP TABLE e")?;
     assert_eq!(
