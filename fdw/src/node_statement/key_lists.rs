@@ -58,7 +58,7 @@ impl HashPartition {
         }
     }
 
-    /// The values of a list that the partition can have; the whole list if that cannot be told.
+    /// The values of a list that the partition can have; the whole list if they cannot be hashed.
     ///
     /// # Safety
     /// `list` is a valid array.

@@ -16,8 +16,18 @@ pub fn is_enum(type_oid: Oid) -> bool {
 
 /// The operator class that hashes labels.
 pub fn label_class() -> Result<Oid, Report> {
-    queries::look_up_pinned("SELECT oid FROM pg_opclass WHERE opcname = 'label_ops' AND opcnamespace = 'shardman'::regnamespace", &[])?.ok_or_else(|| Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot distribute a table by an enum")
-.detail("The extension's catalogue on this node is of an earlier release.").hint("Run ALTER EXTENSION shardman UPDATE, and try again."))
+    let class = queries::look_up_pinned(
+        "SELECT oid FROM pg_opclass WHERE opcname = 'label_ops' AND opcnamespace = 'shardman'::regnamespace",
+        &[],
+    )?;
+    class.ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot distribute a table by an enum",
+        )
+        .detail("The extension's catalogue on this node is of an earlier release.")
+        .hint("Run ALTER EXTENSION shardman UPDATE, and try again.")
+    })
 }
 
 /// The hash that the label has as text. Stored rows are placed by it.

@@ -22,8 +22,7 @@ use super::{log_client, unconfirmed_commits};
 use crate::catalog::database::{self, is_upgraded};
 use crate::catalog::own_work::is_own_work;
 use crate::catalog::registry;
-use crate::catalog::relation::find_catalog;
-use crate::catalog::relation::is_leaf_schema;
+use crate::catalog::relation::{find_catalog, is_leaf_schema};
 use crate::settings;
 use crate::timeouts::{
     LEASE_WAIT_TIMEOUT, NODE_STARTUP_TIMEOUT, SCHEMA_CATCH_UP_TIMEOUT, SERVING_POLL_INTERVAL,

@@ -25,7 +25,7 @@ use pgrx::prelude::*;
 
 use super::calls::function_info;
 use super::range_ctids;
-use crate::catalog::registry;
+use super::via_parent::sharded_writes;
 use crate::node::serving::needs_catalog_0_3;
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
 use crate::rpc::query::RemoteQuery;
@@ -35,18 +35,12 @@ use crate::rpc::query::RemoteQuery;
 /// # Safety
 /// `query` is valid and belongs to the planner.
 pub unsafe fn rewrite(query: *mut Query) -> Result<(), Report> {
-    // SAFETY: only the top level and its WITH queries can write, and CURRENT OF is their whole condition.
+    // SAFETY: each part has a result relation, and CURRENT OF is its whole condition.
     unsafe {
-        let with =
-            cells::<pg_sys::CommonTableExpr>((*query).cteList).map(|it| (*it).ctequery.cast());
-        for part in with.chain([query]).filter(|it| (**it).resultRelation > 0) {
-            let (condition, table) = (
-                &mut (*(*part).jointree).quals,
-                (*entry_at((*part).rtable, (*part).resultRelation)).relid,
-            );
-            if pgrx::is_a(*condition, NodeTag::T_CurrentOfExpr)
-                && registry()?.table_of(table).is_some()
-            {
+        for part in sharded_writes(query)? {
+            let condition = &mut (*(*part).jointree).quals;
+            if pgrx::is_a(*condition, NodeTag::T_CurrentOfExpr) {
+                let table = (*entry_at((*part).rtable, (*part).resultRelation)).relid;
                 needs_catalog_0_3("WHERE CURRENT OF on a sharded table")?;
                 *condition = replacement(&*condition.cast(), table)?;
                 (*part).hasSubLinks = true;

@@ -67,7 +67,7 @@ pub fn create_triggers(constraint: Oid) -> Result<(), Report> {
         }
         create(constraint, &due);
     }
-    disable_new_triggers()
+    if rows.is_empty() { Ok(()) } else { disable_new_triggers() }
 }
 
 /// Whether a table of a foreign key has ranges. Refuses such a key if it is deferrable: at the commit, a node could not

@@ -103,8 +103,9 @@ pub unsafe fn choose_parent(root: *mut pg_sys::PlannerInfo, result: *mut pg_sys:
 
 /// The query and those of its WITH that write a sharded table.
 ///
-/// SAFETY: `query` is valid.
-unsafe fn sharded_writes(query: *mut Query) -> Result<Vec<*mut Query>, Report> {
+/// # Safety
+/// `query` is valid.
+pub unsafe fn sharded_writes(query: *mut Query) -> Result<Vec<*mut Query>, Report> {
     let mut found = Vec::new();
     // SAFETY: only the WITH queries of the top level can write, and they have been analysed.
     unsafe {
