@@ -20,6 +20,10 @@ pub unsafe fn clear_exists_outputs(query: *mut Query) {
     // SAFETY: `query` is the caller's own copy; casts follow the tags.
     unsafe {
         walk_tree(query.cast(), |node, tag| {
+            // The columns within an aggregate decide which query it belongs to.
+            if tag == NodeTag::T_Aggref {
+                return Step::Skip;
+            }
             if tag == NodeTag::T_SubLink {
                 let link: *mut pg_sys::SubLink = node.cast();
                 let inner: *mut Query = (*link).subselect.cast();

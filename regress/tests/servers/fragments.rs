@@ -189,3 +189,27 @@ fn the_value_of_an_anonymous_record_is_not_sent() -> anyhow::Result<()> {
         "DO 'DECLARE r record := (1, 2); BEGIN PERFORM count(*) FROM t, LATERAL (SELECT r, id OFFSET 0) AS s; END'",
     ])
 }
+
+#[test]
+fn a_sort_key_over_two_tables_is_no_condition_of_a_join() -> anyhow::Result<()> {
+    let plan = "SET enable_hashjoin = off; SET enable_mergejoin = off; SET enable_material = off; SET enable_seqscan = off";
+    let join = "t AS x LEFT JOIN (t AS y JOIN t AS z USING (id)) USING (id)";
+    let sorted = format!(
+        "SELECT count(id) FROM (SELECT y.id FROM {join} ORDER BY x.a[2] + y.a[2] LIMIT 99) AS s"
+    );
+    agree(&[
+        &format!("CREATE INDEX ON t (id); {plan}"),
+        &sorted,
+        &format!("SET enable_partitionwise_join = on; {sorted}"),
+        &format!(
+            "SET shardman.enable_node_statements = off; SELECT sum(x.a[1] + y.a[1]) FROM {join} ORDER BY 1"
+        ),
+    ])
+}
+
+#[test]
+fn the_output_of_exists_decides_which_query_an_aggregate_belongs_to() -> anyhow::Result<()> {
+    agree(&[
+        "SELECT bool_and((SELECT bool_or(EXISTS (SELECT x.id FROM u AS y WHERE y.id = t.id)) FROM u AS x)) FROM t",
+    ])
+}

@@ -14,6 +14,8 @@ use pg::transaction;
 use pg::transaction::Subtransaction;
 use pgrx::prelude::*;
 
+use crate::node::session_kind::is_node_session;
+
 static mut PREVIOUS: pg_sys::set_rel_pathlist_hook_type = None;
 
 /// What was in force before a planning began.
@@ -53,7 +55,14 @@ unsafe extern "C-unwind" fn check_key(
         if let Some(previous) = PREVIOUS {
             previous(root, rel, index, entry);
         }
-        if (*rel).nparts <= 0 || UNDER_WAY.with_borrow(Vec::is_empty) {
+        let is_switched_on = !UNDER_WAY.with_borrow(Vec::is_empty);
+        if (*rel).consider_partitionwise_join
+            && (is_switched_on || is_node_session())
+            && pg::callback(|| Ok(is_in_shared_sort_key(&*root, &*rel)))
+        {
+            (*rel).consider_partitionwise_join = false;
+        }
+        if (*rel).nparts <= 0 || !is_switched_on {
             return;
         }
         if pg::callback(|| Ok(groups_by_another_equality(&*(*root).parse))) {
@@ -62,6 +71,33 @@ unsafe extern "C-unwind" fn check_key(
         if !(*root).join_info_list.is_null() && pg::callback(|| Ok(has_nonstrict_key(&*rel))) {
             (*rel).consider_partitionwise_join = false;
         }
+    }
+}
+
+/// Whether rows may be sorted by an expression over `rel` and another table, in a join of three partitioned tables.
+/// PostgreSQL records such an expression once for each join of partitions, and may then equate the copies, which drops
+/// the rows for which it is null.
+///
+/// SAFETY: `rel` is a table of `root`, which is being planned.
+#[allow(unsafe_code)]
+unsafe fn is_in_shared_sort_key(root: &pg_sys::PlannerInfo, rel: &pg_sys::RelOptInfo) -> bool {
+    // SAFETY: the array has a relation or null for each entry, and the lists hold what their names say.
+    unsafe {
+        let all =
+            std::slice::from_raw_parts(root.simple_rel_array, root.simple_rel_array_size as usize);
+        let tables = || {
+            all.iter()
+                .filter_map(|it| it.as_ref())
+                .filter(|it| it.reloptkind == pg_sys::RelOptKind::RELOPT_BASEREL)
+        };
+        // A class with sources comes from equalities, which reject nulls anyway.
+        let is_shared_key = |class: &pg_sys::EquivalenceClass| {
+            let reads =
+                |table: &pg_sys::RelOptInfo| pg_sys::bms_overlap(class.ec_relids, table.relids);
+            class.ec_sources.is_null() && reads(rel) && tables().filter(|it| reads(it)).count() > 1
+        };
+        cells::<pg_sys::EquivalenceClass>(root.eq_classes).any(|it| is_shared_key(&*it))
+            && tables().filter(|it| it.nparts > 0).count() > 2
     }
 }
 
