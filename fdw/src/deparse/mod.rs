@@ -12,6 +12,7 @@ mod order;
 mod parameters;
 mod printer;
 mod query;
+mod sample;
 mod select;
 mod statement;
 
@@ -27,5 +28,6 @@ pub use modify::{
 pub use order::{Bound, SortKey, limit_clause};
 pub use parameters::{Parameters, can_be_parameter, typed, without_domain_check};
 pub use query::{RemoteQuery, query_statement, state_function};
+pub use sample::with_drawn_seed;
 pub use select::{RowLock, Select, select_statement};
 pub use statement::statement;

@@ -15,6 +15,7 @@ use pgrx::pg_sys::{self, Node, NodeTag};
 use super::casts::show_casts;
 use super::leaf_schema::at_owner;
 use super::order::{add_order, order_clause};
+use super::sample::sent_sample;
 use super::{Parameters, SortKey};
 use crate::placement::{Placement, RemoteRelation};
 use crate::types::TransmissionModes;
@@ -57,6 +58,8 @@ pub struct Select<'a> {
 pub unsafe fn select_statement(select: &Select<'_>, parameters: &mut Parameters) -> Vec<u8> {
     // SAFETY: guarded calls on copies of valid nodes.
     unsafe {
+        let sample =
+            (*select.rte).tablesample.as_ref().map_or(null_mut(), |it| sent_sample(it, parameters));
         let mut to_remote = |expression: *mut Node| {
             let copy = parameters.number(pg_sys::copyObjectImpl(expression.cast()).cast());
             pg_sys::ChangeVarNodes(copy, select.index as i32, 1, 0);
@@ -71,7 +74,7 @@ pub unsafe fn select_statement(select: &Select<'_>, parameters: &mut Parameters)
             Placement::Node(_) => {
                 // Every name comes out qualified.
                 let modes = TransmissionModes::enter(Some("pg_catalog"));
-                let query = query(select, quals);
+                let query = query(select, sample, quals);
                 add_order(query, select.order, to_remote);
                 let text = pg_sys::pg_get_querydef(query, false);
                 modes.leave();
@@ -101,16 +104,20 @@ pub(super) unsafe fn leaf_entry(rte: *const pg_sys::RangeTblEntry) -> *mut pg_sy
         (*rte).inh = true;
         (*rte).inFromCl = true;
         (*rte).lateral = false;
-        (*rte).tablesample = null_mut();
         (*rte).securityQuals = null_mut();
         rte
     }
 }
 
-unsafe fn query(select: &Select<'_>, quals: *mut pg_sys::List) -> *mut pg_sys::Query {
+unsafe fn query(
+    select: &Select<'_>,
+    sample: *mut pg_sys::TableSampleClause,
+    quals: *mut pg_sys::List,
+) -> *mut pg_sys::Query {
     // SAFETY: nodes made here, and a copy of a valid range table entry.
     unsafe {
         let rte = leaf_entry(select.rte);
+        (*rte).tablesample = sample;
         let reference: *mut pg_sys::RangeTblRef = make_node(NodeTag::T_RangeTblRef);
         (*reference).rtindex = 1;
         let from: *mut pg_sys::FromExpr = make_node(NodeTag::T_FromExpr);

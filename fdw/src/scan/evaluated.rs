@@ -4,6 +4,7 @@
 use pg::lists::cells;
 use pgrx::pg_sys;
 
+use crate::deparse::with_drawn_seed;
 use crate::nested::Evaluation;
 use crate::types::{EncodingGuard, Format, ParameterWriter, TransmissionModes};
 
@@ -35,6 +36,7 @@ impl Evaluated {
     ) -> Evaluated {
         // SAFETY: `node` is being initialised, and `context` lives as long as its query.
         unsafe {
+            let expressions = with_drawn_seed(expressions);
             let mut evaluated = Evaluated::unwritten(node.cast(), expressions, context);
             evaluated.add_writers(expressions, context);
             evaluated

@@ -73,6 +73,9 @@ pub unsafe fn grouping(
     unsafe {
         let query = &*(*root).parse;
         let mut made = by_clauses(root, source, target, query.groupClause, having)?;
+        if cells::<Node>(made.target_list).count() > pg_sys::MaxTupleAttributeNumber as usize {
+            return not_shippable("it has more aggregates than a row can have columns");
+        }
         made.is_whole = is_whole;
         Ok(made)
     }

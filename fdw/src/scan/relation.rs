@@ -18,6 +18,7 @@ use super::row_marks::locks_in_scan_order;
 use crate::options::{self, OptionList, column_name};
 use crate::placement::Placement;
 use crate::shippable::{is_shippable, may_run_sub_select};
+use crate::types::is_builtin;
 
 /// What planning has found out about a foreign relation; `rel->fdw_private`.
 pub struct RelationPlan {
@@ -33,6 +34,8 @@ pub struct RelationPlan {
     pub is_async: bool,
     /// Rows are locked there as they are read.
     pub locks_rows: bool,
+    /// The scan has TABLESAMPLE.
+    pub is_sample: bool,
     /// What the remote server expects the scan to cost, if it was asked.
     pub asked: Option<RemoteEstimate>,
     /// The leading columns of remote indexes; looked up only if the relation is joined.
@@ -71,8 +74,6 @@ unsafe fn estimate(
     rel: *mut pg_sys::RelOptInfo,
     relid: pg_sys::Oid,
 ) -> Result<(), Error> {
-    // SAFETY: the array has an entry for every base relation.
-    unsafe { refuse_sample(*(*root).simple_rte_array.add((*rel).relid as usize))? };
     let placement = Placement::of(relid)?;
     let (server, own) = options::table_options(relid);
     let options = match placement {
@@ -82,6 +83,8 @@ unsafe fn estimate(
     let there = placement;
     // SAFETY: `rel` is a base relation of `root`, whose memory context takes over the `RelationPlan`.
     unsafe {
+        let rte = *(*root).simple_rte_array.add((*rel).relid as usize);
+        check_sample((*rte).tablesample, placement)?;
         let (mut remote, mut local) = (null_mut(), null_mut());
         // The target of UPDATE and DELETE is read once, mostly before anything is written to
         // it: rows may move to partitions that have not been read yet.
@@ -132,7 +135,6 @@ unsafe fn estimate(
             null_mut(),
         );
         let mut retrieved_rows = pg_sys::clamp_row_est((*rel).tuples * selectivity);
-        let rte = *(*root).simple_rte_array.add((*rel).relid as usize);
         let asks = matches!(placement, Placement::Server(_))
             && options.get_bool("use_remote_estimate") == Some(true);
         let asked = if asks { remote_estimate(rel, rte, placement, remote)? } else { None };
@@ -157,6 +159,7 @@ unsafe fn estimate(
             options,
             is_async,
             locks_rows,
+            is_sample: !(*rte).tablesample.is_null(),
             indexed,
             asked,
             above: Reasons::default(),
@@ -184,10 +187,21 @@ fn indexed_columns(relid: pg_sys::Oid, placement: Placement, known: &Facts) -> V
     attributes.iter().filter(is_indexed).map(|attribute| attribute.number).collect()
 }
 
-/// Refuses TABLESAMPLE, for which PostgreSQL would return all rows of a remote partition.
-unsafe fn refuse_sample(rte: *const pg_sys::RangeTblEntry) -> Result<(), Error> {
-    // SAFETY: the planner's range table entry of the relation at hand.
-    if unsafe { (*rte).tablesample.is_null() } {
+/// Refuses a TABLESAMPLE that cannot be sent, for which PostgreSQL would return all rows of a remote partition.
+///
+/// SAFETY: `sample` is null or a clause of the query that is being planned.
+unsafe fn check_sample(
+    sample: *mut pg_sys::TableSampleClause,
+    placement: Placement,
+) -> Result<(), Error> {
+    // SAFETY: the clause is not null when this is called, and the walks only read it.
+    let can_be_sent = || unsafe {
+        is_builtin((*sample).tsmhandler)
+            && !pg_sys::contain_var_clause(sample.cast())
+            && !pg_sys::contain_subplans(sample.cast())
+            && !pg_sys::contain_volatile_functions(sample.cast())
+    };
+    if sample.is_null() || matches!(placement, Placement::Node(_)) && can_be_sent() {
         return Ok(());
     }
     Err(Report::not_supported("cannot take a TABLESAMPLE of rows on another node")

@@ -108,6 +108,9 @@ impl Source {
         // SAFETY: `rel` is a base relation, whose `fdw_private` `get_rel_size` has set to a `RelationPlan`.
         unsafe {
             let base = &*(*rel).fdw_private.cast::<RelationPlan>();
+            if base.is_sample {
+                return not_shippable("it reads a sample");
+            }
             for clause in cells::<pg_sys::RestrictInfo>((*rel).baserestrictinfo) {
                 if (*clause).pseudoconstant {
                     return not_shippable("a condition does not depend on the rows");

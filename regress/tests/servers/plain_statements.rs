@@ -17,11 +17,13 @@ fn definitions_may_qualify_a_column_or_collate_the_key() -> anyhow::Result<()> {
             "INSERT INTO t SELECT i, i FROM generate_series(1, 9) AS i",
             "INSERT INTO t VALUES ('a', 0)",
             "ALTER TABLE t ALTER name TYPE varchar",
+            "ALTER TABLE t DROP twice, ALTER n TYPE bigint USING t.n + 1",
             "INSERT INTO t VALUES ('1', 1)",
             "INSERT INTO t SELECT i, 7 FROM generate_series(1, 12) AS i ON CONFLICT (name) DO UPDATE SET n = 8",
         ],
         "TABLE t ORDER BY name",
-    )
+    )?;
+    are_refused(&twins.nodes[0], &[("ALTER TABLE t ADD CHECK (t IS NOT NULL)", "42703")])
 }
 
 #[test]
@@ -53,4 +55,51 @@ fn a_cursor_moves_backward_over_a_small_result() -> anyhow::Result<()> {
         &session,
         &[("SET work_mem = 64; DECLARE c CURSOR FOR TABLE t; FETCH 3 c; FETCH PRIOR c", "55000")],
     )
+}
+
+#[test]
+fn writes_read_a_table_that_is_not_colocated() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create(
+        "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE)",
+        "distributed_by = 'id', num_parts = 3",
+    )?;
+    twins.create(
+        "CREATE TABLE s (id int PRIMARY KEY, u int)",
+        "distributed_by = 'id', num_parts = 3",
+    )?;
+    twins.compare(
+        &[
+            "INSERT INTO s SELECT i, i FROM generate_series(1, 6) AS i",
+            "INSERT INTO t SELECT * FROM s ON CONFLICT DO NOTHING",
+            "INSERT INTO t SELECT * FROM s ON CONFLICT (u) DO UPDATE SET u = excluded.u + t.id % 2 * 10",
+            "INSERT INTO t SELECT * FROM s ORDER BY id ON CONFLICT DO NOTHING",
+            "MERGE INTO t USING s ON t.id = s.id WHEN MATCHED AND t IS DISTINCT FROM s THEN UPDATE SET u = -s.u",
+        ],
+        "TABLE t ORDER BY id",
+    )
+}
+
+#[test]
+fn a_sample_is_the_same_within_a_statement_and_differs_between_executions() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 1); INSERT INTO t SELECT generate_series(1, 1000)")?;
+    for node in [1, 2] {
+        let session = cluster.session(node)?;
+        session.run(
+            "SET plan_cache_mode = force_generic_plan;
+             PREPARE counted (real) AS SELECT count(*) FROM t TABLESAMPLE BERNOULLI ($1);
+             PREPARE seeded (int) AS SELECT array_agg(k) FROM t TABLESAMPLE BERNOULLI (50) REPEATABLE ($1);
+             PREPARE repeated (real) AS SELECT DISTINCT ARRAY(SELECT k FROM t TABLESAMPLE BERNOULLI ($1) WHERE k > i)
+                 FROM generate_series(-3, 0) AS i",
+        )?;
+        assert!((300..700).contains(&session.integer("EXECUTE counted (50)")?));
+        assert_eq!(session.value("EXECUTE seeded (1)")?, session.value("EXECUTE seeded (1)")?);
+        assert_ne!(
+            session.value("EXECUTE repeated (50)")?,
+            session.value("EXECUTE repeated (50)")?
+        );
+    }
+    Ok(())
 }

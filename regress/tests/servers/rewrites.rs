@@ -49,6 +49,9 @@ ANALYZE "Bestellung für", line, word, tag, wish"#;
 const LEVELS: &[&str] = &[
     // A condition on an outer column, pushed into a subquery.
     "SELECT id FROM wish WHERE EXISTS (SELECT FROM shop, offer WHERE offer.k = wish.id + 37) ORDER BY 1",
+    "SELECT id FROM (VALUES (1), (2), (30)) AS v (id) WHERE EXISTS (SELECT FROM shop, offer WHERE offer.k = v.id + 37) ORDER BY 1",
+    "SELECT id FROM wish WHERE EXISTS
+         (SELECT FROM shop, (SELECT k FROM offer WHERE k < (SELECT max(k) FROM offer)) AS s WHERE s.k = wish.id + 37) ORDER BY 1",
     "DELETE FROM wish WHERE NOT EXISTS (SELECT FROM shop, offer WHERE offer.k = wish.id + 37);
      SELECT id FROM wish ORDER BY 1",
     // Sharded tables that a correlated sub-select reads in one request.
@@ -361,6 +364,10 @@ fn joins_of_very_wide_tables_and_of_renumbered_columns_work() -> anyhow::Result<
     session.run("INSERT INTO wide (id) SELECT generate_series(1, 20)")?;
     let rows = "SELECT a, b FROM wide a JOIN wide b USING (id) WHERE random() >= 0 OFFSET 0";
     assert_eq!(session.integer(&format!("SELECT count(*) FROM ({rows}) s"))?, 20);
+    let sums =
+        Vec::from_iter((1..=835).map(|n| format!("min(id + {n}) + max(id + {n})"))).join(", ");
+    session.run("SET shardman.enable_node_statements = off; SET jit = off")?;
+    assert_eq!(session.rows(&format!("SELECT {sums} FROM wide"))?[0][0].as_deref(), Some("23"));
     Ok(())
 }
 
