@@ -17,6 +17,7 @@ static DEFAULT_DISTRIBUTION: GucSetting<DefaultDistribution> =
 static BROADCAST_DDL: GucSetting<bool> = GucSetting::<bool>::new(false);
 static DATABASE: GucSetting<Option<CString>> =
     GucSetting::<Option<CString>>::new(Some(c"postgres"));
+static ANALYZE_AFTER_LOAD: GucSetting<bool> = GucSetting::<bool>::new(true);
 static CHECK_PLANS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static ENABLE_NODE_STATEMENTS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_ROUTER: GucSetting<bool> = GucSetting::<bool>::new(true);
@@ -95,6 +96,11 @@ pub fn database() -> String {
 /// Whether each node runs what it can do by itself as one statement.
 pub fn enable_node_statements() -> bool {
     ENABLE_NODE_STATEMENTS.get()
+}
+
+/// Whether a table that was loaded is analyzed without waiting for autovacuum.
+pub fn analyze_after_load() -> bool {
+    ANALYZE_AFTER_LOAD.get()
 }
 
 /// Whether the rows of queries are compared with those of the general plan.
@@ -204,6 +210,14 @@ pub fn define() {
         c"none: an ordinary table of this node; hash or shard: a sharded one, by the first column of its primary key, else of its first unique key, else by its first column. WITH (is_local) makes an ordinary one all the same.",
         &DEFAULT_DISTRIBUTION,
         GucContext::Userset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"shardman.analyze_after_load",
+        c"Analyzes a sharded table within seconds after it was loaded or distributed.",
+        c"When off, a node waits until autovacuum has analyzed a partition. Has no effect while autovacuum is off.",
+        &ANALYZE_AFTER_LOAD,
+        GucContext::Sighup,
         GucFlags::default(),
     );
     GucRegistry::define_bool_guc(

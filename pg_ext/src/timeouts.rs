@@ -279,3 +279,6 @@ pub const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub const SHUTDOWN_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval between two sweeps for what jobs have left behind.
 pub const JOB_SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The shortest interval at which a node looks for sharded tables with outdated statistics.
+pub const STATISTICS_CHECK_INTERVAL: Duration = Duration::from_secs(2);

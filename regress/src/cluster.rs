@@ -30,6 +30,8 @@ const PORTS_BOUND: Duration = Duration::from_secs(120);
 const LOG_LINES_SHOWN: usize = 40;
 /// Plans are still compiled, but not optimised, which on tables without statistics takes longer than most tests.
 const CHEAP_JIT: [&str; 2] = ["jit_optimize_above_cost=-1", "jit_inline_above_cost=-1"];
+/// Statistics that arrive in the middle of a test would change its plans.
+const STEADY_PLANS: &str = "shardman.analyze_after_load=off";
 const SUPERUSER: &str = "postgres";
 
 /// What to start.
@@ -182,7 +184,7 @@ impl TestCluster {
         if is_plain {
             arguments.push("--plain");
         }
-        for setting in CHEAP_JIT.iter().chain(config) {
+        for setting in CHEAP_JIT.iter().chain(&[STEADY_PLANS]).chain(config) {
             arguments.extend(["--config", setting]);
         }
         let Some(original) = original else {

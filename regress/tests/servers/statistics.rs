@@ -56,3 +56,33 @@ fn a_deadlock_ends_the_statistics_and_not_who_waits_for_them() -> anyhow::Result
     anyhow::ensure!(begun == i64::MAX.to_string(), "{begun}");
     there.run("ROLLBACK")
 }
+
+#[test]
+fn a_load_and_a_distribution_do_not_wait_for_autovacuum() -> anyhow::Result<()> {
+    let config = ["autovacuum=on", "autovacuum_naptime=1d", "shardman.analyze_after_load=on"];
+    let cluster = TestCluster::start(&Shape { nodes: 2, is_plain: false, config: &config })?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE loaded (k int) WITH (distributed_by = 'k', num_parts = 4);
+         INSERT INTO loaded SELECT generate_series(1, 5000); CREATE TABLE distributed AS TABLE loaded",
+    )?;
+    session.run("SELECT shardman.distribute_table('distributed', 'k')")?;
+    for session in [session, cluster.session(2)?] {
+        eventually("the planner knows both tables", Duration::from_secs(120), || {
+            let known = "SELECT count(*) FROM pg_class WHERE relname IN ('loaded', 'distributed') AND reltuples = 5000";
+            Ok((session.integer(known)? == 2).then_some(()))
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn analyze_compiles_no_query_of_the_extension() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 6); INSERT INTO t VALUES (1)")?;
+    let session = cluster.superuser(1)?;
+    session.run("SET enable_nestloop = off; SET enable_hashjoin = off; SET enable_sort = off")?;
+    session.run("ANALYZE t")?;
+    assert!(!session.value("SELECT pg_read_file('/proc/self/maps')")?.contains("llvmjit"));
+    Ok(())
+}
