@@ -2,8 +2,10 @@
 
 use cluster::replication::Change;
 use pg::Report;
+use pg::relation::printed_name;
 use pgrx::prelude::*;
 
+use super::references::moving_actions;
 use super::replicated::key_changes::changes_a_value_twice;
 use super::replicated::overlap::{self, Overlap};
 use super::replicated::partitioned_transition::each_partition;
@@ -109,7 +111,15 @@ unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
         }
         let overlap = overlap::end(rel);
         if !is_partitioned(rel) {
+            let actions = moving_actions::due(relation, rows)?;
+            let is_in_order = matches!(overlap, Overlap::None | Overlap::Parts { is_first: true });
+            if !actions.is_empty()
+                && (is_guarded || !is_in_order || moving_actions::may_overtake_a_part())
+            {
+                return Err(late_moving_action(rel));
+            }
             send(relation, rows, overlap, Change::Delete, is_guarded)?;
+            actions.run_alone()?;
             // Triggers AFTER TRUNCATE that fire before ours may have written rows, which the others have just lost.
             let is_refilled = rows.iter().all(|it| it.is_null())
                 && pg_sys::RelationGetNumberOfBlocksInFork(
@@ -125,4 +135,10 @@ unsafe fn after(data: *mut pg_sys::TriggerData) -> Result<(), Report> {
             send(partition, rows, overlap, gone, is_guarded)
         })
     }
+}
+
+fn late_moving_action(rel: pg_sys::Oid) -> Report {
+    Report::not_supported(format!("cannot delete or change a key of replicated table {} together with other writes", printed_name(rel)))
+        .detail("The action of a foreign key changes a distribution column. It runs last, and could meet rows that it is not meant for.")
+        .hint("Use a statement of its own, whose triggers and functions write neither the table nor references to it.")
 }

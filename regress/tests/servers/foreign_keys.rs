@@ -10,6 +10,7 @@ mod existing_rows;
 mod key_changes;
 mod late_actions;
 mod surroundings;
+mod to_replicated;
 
 const DIGEST: &str = "SELECT shardman.schema_digest()";
 

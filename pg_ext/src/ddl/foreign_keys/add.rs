@@ -3,13 +3,14 @@
 use cluster::TableId;
 use cluster::ddl::{NodeCommand, TableLock};
 use cluster::identifier::quote_identifier;
+use cluster::metadata::LogVersion;
 use cluster::sharding::{ForeignKeyDefinition, NOT_VALID};
 use pg::lists::list_of;
 use pg::relation::{qualified_name, relation_of};
 use pg::{Report, compat, query, syscache, transaction};
 use pgrx::prelude::*;
 
-use super::checks::{check_reference, refuse_moving_actions};
+use super::checks::check_reference;
 use super::clauses::Taken;
 use super::leaves::enforce;
 use crate::catalog::constraints::set_validated;
@@ -17,6 +18,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
 use crate::catalog::{ActingAs, definition_of, registry};
 use crate::ddl::common::parse_tree::run_utility;
+use crate::node::serving::needs_version;
 use crate::partitions::hide::Hidden;
 use crate::partitions::lookup::catalog_list;
 use crate::schema_change::send;
@@ -49,8 +51,13 @@ pub fn add(rel: pg_sys::Oid, taken: &Taken) -> Result<(), Report> {
         let run = || unsafe { run_alter_table(rel, *constraint) };
         // Without the referenced table PostgreSQL says what is wrong.
         add_to_parent(rel, referenced.unwrap_or(rel), is_valid, run)?;
+        if referenced.map(references::has_moving_action).transpose()? == Some(true) {
+            needs_version(
+                LogVersion(3),
+                "an action from a replicated table that changes a distribution column",
+            )?;
+        }
     }
-    refuse_moving_actions(rel, &before)?;
     let registry = registry()?;
     let Some(table) = registry.table_of(rel) else { return Ok(()) };
     let all = definition_of(table)?.foreign_keys;

@@ -2,13 +2,12 @@
 
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
-use pg::{Report, query, syscache};
+use pg::{Report, syscache};
 use pgrx::prelude::*;
 
 use super::clauses::referenced_name;
 use crate::catalog::relation::is_leaf_schema;
-use crate::catalog::{ActingAs, queries, registry};
-use crate::ddl::common::keyless::is_whole_table;
+use crate::catalog::{queries, registry};
 use crate::ddl::common::partition_guard::direct_change_error;
 use crate::tables::replicated::{Key, root_of};
 use crate::tables::row_log;
@@ -48,41 +47,6 @@ pub unsafe fn check_reference(
         .hint(format!("Create \"{name}\" WITH (replicated), or WITH (distributed_by = …). With num_parts = 1 its rows stay together on one node.")));
     }
     Ok(())
-}
-
-/// Refuses new foreign keys to replicated tables whose actions would take rows to other
-/// partitions. Only in a user's statement: a table may have such a key from an earlier
-/// release. `known` are the names of those that were there.
-pub fn refuse_moving_actions(rel: pg_sys::Oid, known: &[String]) -> Result<(), Report> {
-    if is_whole_table(rel)? {
-        return Ok(());
-    }
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let found = query::get_one::<Vec<String>>(
-        "SELECT ARRAY[k.conname::text,
-                      CASE WHEN k.confdeltype = ANY ('{n,d}'::\"char\"[]) THEN 'DELETE' ELSE 'UPDATE' END]
-         FROM pg_constraint AS k,
-              -- The columns of a partition key depend on their table, also those within expressions.
-              (SELECT array_agg(objsubid) FROM pg_depend
-               WHERE (classid, objid, refobjid, deptype) = ('pg_class'::regclass::oid, $1, $1, 'i')) AS p(columns)
-         WHERE k.conrelid = $1 AND k.contype = 'f'
-           AND k.confrelid = ANY (SELECT rel FROM shardman.replicated_table)
-           AND k.conname::text <> ALL ($2)
-           AND (k.confupdtype = ANY ('{c,n,d}'::\"char\"[])
-                AND k.conkey && p.columns::int2[]
-                OR k.confdeltype = ANY ('{n,d}'::\"char\"[])
-                AND coalesce(k.confdelsetcols, k.conkey) && p.columns::int2[])
-         UNION ALL SELECT NULL LIMIT 1",
-        &[rel.into(), known.to_vec().into()],
-    )?;
-    let Some([name, event]) = found.as_deref() else { return Ok(()) };
-    Err(Report::not_supported(format!(
-        "cannot create foreign key constraint \"{name}\" on a sharded table"
-    ))
-    .detail(format!(
-        "ON {event} would change the distribution column, and so move rows to other partitions."
-    ))
-    .hint(format!("Use ON {event} NO ACTION or RESTRICT.")))
 }
 
 /// Refuses a foreign key of a table that is not sharded to one that is, or to a replicated one with partitions.

@@ -4,7 +4,7 @@
 use pg::compat::raw;
 use pgrx::prelude::*;
 
-use crate::tables::triggers::postponed::participant;
+use crate::tables::triggers::postponed::{coordinator, participant};
 use crate::tables::triggers::{self, actions};
 use crate::tables::{references, unique};
 
@@ -41,6 +41,7 @@ unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
         if is_action {
             pg_sys::SetUserIdAndSecContext(user, context);
         }
+        coordinator::after_triggers((*statement).estate);
         triggers::end_statement();
         unique::end_statement((*(*statement).estate).es_query_cxt);
         if unique::has_pending_changes() {

@@ -11,6 +11,7 @@ use super::{action_depth, check_plans, guarded, partition_check, row_requests, s
 use crate::node::serving;
 use crate::rpc::{effective_user, forwarded_time};
 use crate::schema_change;
+use crate::tables::references::moving_actions;
 use crate::tables::replicated::{self, late_actions};
 use crate::tables::triggers::postponed::{coordinator, participant};
 use crate::tables::triggers::row_moves;
@@ -120,6 +121,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         if is_run && late_actions::are_possible() {
             pg::callback(|| Ok(late_actions::after_start(statement)?));
+        }
+        if is_run && moving_actions::concerns(statement) {
+            pg::callback(|| Ok(moving_actions::after_start(statement)?));
         }
         sender_triggers::disable_triggers(statement);
         participant::fire_if_asked(statement);

@@ -42,6 +42,8 @@ pub enum Scope {
     BetweenNodes,
     /// The action is part of a write via the parent, and its triggers fire with those of that write.
     Colocated,
+    /// The action is a write via the parent of its own, of which the following actions are part.
+    First,
 }
 
 /// Runs the foreign key's action on the rows that reference the old keys.
@@ -60,6 +62,7 @@ pub fn run(
         let statement = statement(key, event, action, changes, &table);
         reading_values(|| match scope {
             Scope::BetweenNodes => Ok(Spi::run(&statement)?),
+            Scope::First => Ok(Spi::run(&format!("{VIA_PARENT}{statement}"))?),
             Scope::Colocated => Query::Uncached(&format!("{VIA_PARENT}{statement}")).run(
                 Access::Action,
                 &[],

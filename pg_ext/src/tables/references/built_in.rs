@@ -16,6 +16,11 @@ const ACTIONS: [u32; 6] = [
     pg_sys::F_RI_FKEY_SETDEFAULT_UPD,
 ];
 
+/// Whether a trigger changes referencing rows.
+pub fn is_action(trigger: &pg_sys::Trigger) -> bool {
+    ACTIONS.contains(&trigger.tgfoid.to_u32())
+}
+
 /// Disables the triggers that change referencing rows. Raises nothing.
 ///
 /// # Safety
@@ -23,7 +28,7 @@ const ACTIONS: [u32; 6] = [
 pub unsafe fn disable_actions(partition: *mut ResultRelInfo) {
     // SAFETY: nothing uses the triggers yet.
     let triggers = unsafe { triggers_of(partition) };
-    triggers.iter_mut().filter(|it| ACTIONS.contains(&it.tgfoid.to_u32())).for_each(disable);
+    triggers.iter_mut().filter(|it| is_action(it)).for_each(disable);
 }
 
 /// Prepares a partition for rows that move out. Foreign keys take them for updated, by [`check_moved_row`], and its

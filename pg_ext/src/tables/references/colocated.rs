@@ -9,13 +9,14 @@ use std::rc::Rc;
 
 use pg::Report;
 use pg::rows::parse_all;
+use pg::session::trigger_depth;
 use pgrx::pg_sys::{self, Oid, TupleTableSlot};
 
 use super::actions::{Event, Scope};
 use super::cache::{Cache, get_or_load};
 use super::canonical::Canonical;
 use super::disabled::is_enforced;
-use super::enforcement::act;
+use super::enforcement::{Acting, act};
 use super::key::{End, ForeignKey, PG_CONSTRAINT, key_of};
 use super::lookup::{Values, without_nulls};
 use super::trigger::key_in;
@@ -27,13 +28,16 @@ const MAX_ROWS: usize = 100;
 /// A key's old values, and the new ones unless the row was deleted.
 type KeyChange = (Values, Vec<Option<String>>);
 
+/// A foreign key, and the changes that it acts for in one statement.
+type Action = (Rc<ForeignKey>, Vec<KeyChange>);
+
 /// Changes of one table whose actions can run together.
 struct Batch {
     table: Oid,
     event: Event,
     rows: usize,
     /// The changes for each key that references the table.
-    changes: Vec<(Rc<ForeignKey>, Vec<KeyChange>)>,
+    changes: Vec<Action>,
     /// The old and new values of each key.
     values: HashSet<(Oid, Canonical)>,
 }
@@ -42,11 +46,49 @@ struct Batch {
 #[derive(Default)]
 pub struct ColocatedActions(RefCell<VecDeque<Batch>>);
 
+thread_local! {
+    /// The actions that follow one of [`Scope::First`], until its statement has started.
+    static FOLLOWING: RefCell<VecDeque<Batch>> = RefCell::default();
+}
+
+/// Empties [`FOLLOWING`] after an error.
+struct Following;
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        FOLLOWING.take();
+    }
+}
+
 impl ColocatedActions {
+    /// The actions with which a write via the parent begins: none, unless it is the first of [`Self::run_alone`].
+    pub fn following() -> ColocatedActions {
+        ColocatedActions(RefCell::new(FOLLOWING.take()))
+    }
+
+    /// Whether no action has to run.
+    pub fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
+    /// Runs the actions of a statement that does not write via the parent. The first one that finds rows stands in for
+    /// such a statement, so that keys are checked after the last one.
+    pub fn run_alone(self) -> Result<(), Report> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let (_acting, _following) = (Acting::at(trigger_depth()), Following);
+        FOLLOWING.set(self.0.take());
+        while let Some((event, (key, changes))) = FOLLOWING.with_borrow_mut(next_action) {
+            act(&key, Scope::First, event, changes)?;
+        }
+        Ok(())
+    }
+
     /// Records that the row `old` has become `new`, or was deleted if that is null.
     ///
     /// # Safety
-    /// `table` is an open parent, and the slots hold rows of it.
+    /// `table` is an open parent or replicated table, and the slots hold rows of it.
     #[allow(unsafe_code)]
     pub unsafe fn record(
         &self,
@@ -126,7 +168,7 @@ impl ColocatedActions {
     }
 }
 
-/// The foreign keys to a sharded table that PostgreSQL enforces in each partition, in the order in which they act.
+/// The foreign keys to a table that PostgreSQL enforces in each partition, in the order in which they act.
 fn colocated_keys(rel: Oid) -> Result<Rc<[Rc<ForeignKey>]>, Report> {
     type Keys = Cache<Oid, Rc<[Rc<ForeignKey>]>>;
     thread_local! {
@@ -144,4 +186,14 @@ fn colocated_keys(rel: Oid) -> Result<Rc<[Rc<ForeignKey>]>, Report> {
         )?;
         parse_all(&rows)?.into_iter().map(key_of).collect()
     })
+}
+
+/// Takes the first action out of the batches.
+fn next_action(batches: &mut VecDeque<Batch>) -> Option<(Event, Action)> {
+    let first = batches.front_mut()?;
+    let next = (first.event, first.changes.remove(0));
+    if first.changes.is_empty() {
+        batches.pop_front();
+    }
+    Some(next)
 }

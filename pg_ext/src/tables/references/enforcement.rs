@@ -26,10 +26,11 @@ thread_local! {
 }
 
 /// While alive, statements of this depth are those of actions.
-struct Acting(Option<i32>);
+pub struct Acting(Option<i32>);
 
 impl Acting {
-    fn at(depth: i32) -> Acting {
+    /// Marks the statements at a depth of triggers as actions.
+    pub fn at(depth: i32) -> Acting {
         Acting(ACTING.replace(Some(depth)))
     }
 }

@@ -13,7 +13,7 @@ use pg::Report;
 use pg::json::to_json;
 use pg::locks::lock_relation;
 use pg::query::{Access, Query, Rows};
-use pg::relation::owner_of;
+use pg::relation::{owner_of, qualified_name};
 use pg::rows::{Required, parse, parse_all};
 use pgrx::pg_sys::{self, Datum, Oid};
 use pgrx::prelude::*;
@@ -119,11 +119,19 @@ impl Lookup {
         lock_relation(rel, pg_sys::RowShareLock);
         let registry = registry()?;
         let known = |rel| registry.table_of(rel).ok_or_else(not_sharded);
-        let (table, group) =
-            (known(foreign_key.rel(End::Referencing))?.table_id, known(rel)?.group_id);
-        let placement = registry.placement(group).required("the placement of a sharded table")?;
+        let (table, me) =
+            (known(foreign_key.rel(End::Referencing))?.table_id, my_identity()?.node_id);
+        // This node's copy of a replicated table counts as its only partition.
+        let (placement, numbers) = match registry.replicated_of(rel) {
+            Some(_) => (&[me][..], None),
+            None => (
+                registry
+                    .placement(known(rel)?.group_id)
+                    .required("the placement of a sharded table")?,
+                partitions(foreign_key, at, of, keys)?,
+            ),
+        };
         let mut asked: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        let numbers = partitions(foreign_key, at, of, keys)?;
         for place in 0..keys.len() {
             let nodes: HashSet<NodeId> = match &numbers {
                 Some(numbers) => {
@@ -147,7 +155,6 @@ impl Lookup {
                 None => (0..).zip(placement).filter(|it| *it.1 == node).map(|it| it.0).collect(),
             },
         };
-        let me = my_identity()?.node_id;
         let own = asked.remove(&me);
         let others: Vec<_> = asked.keys().copied().collect();
         if !others.is_empty() {
@@ -273,7 +280,12 @@ fn search_partition(
         rows.datums().map(|row| Ok(row(1).required("the number of a key")?.value() - 1)).collect()
     };
     // Act as the owner, like PostgreSQL: types and casts may run a user's code.
-    let _acting = ActingAs::restricted(owner_of(part.rel));
+    // Unlike a partition, a replicated table may force row security on its owner.
+    let act_as = match registry()?.replicated_of(part.rel) {
+        Some(_) => ActingAs::keeping_keys,
+        None => ActingAs::restricted,
+    };
+    let _acting = act_as(owner_of(part.rel));
     reading_values(|| Query::Unpinned(&statement).run(access, &arguments, places))
 }
 
@@ -287,6 +299,9 @@ pub fn reading_values<R>(work: impl FnOnce() -> R) -> R {
 
 /// The partitions of a table that this node has.
 fn local_partitions(table: Oid) -> Result<Rc<[Part]>, Report> {
+    if registry()?.replicated_of(table).is_some() {
+        return Ok(Rc::new([Part { number: 0, rel: table, name: qualified_name(table) }]));
+    }
     get_or_load(&PARTS, table, || {
         let rows = queries::read_latest(
             pg_sys::RelationRelationId,

@@ -10,6 +10,7 @@
 //! that reference it. So it does not matter what else has become of a row meanwhile.
 //!
 //! For a write via the parent, the same actions serve `colocated` keys, in place of PostgreSQL's `built_in` ones.
+//! They also serve keys to replicated tables that have `moving_actions`.
 
 mod actions;
 pub mod built_in;
@@ -23,6 +24,7 @@ mod histories;
 mod key;
 mod lookup;
 mod moved;
+pub mod moving_actions;
 mod partitions;
 mod pending;
 mod scope;
@@ -43,8 +45,9 @@ pub use enforcement::{enforce_pending, is_acting};
 pub use key::End;
 pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use scope::{
-    has_deferrable_index, has_keys_on_nodes, key_against_moves, key_with_action_on,
-    range_column_under_keys, restore_triggers, stays_on_a_node,
+    has_deferrable_index, has_key_to_replicated, has_keys_on_nodes, has_moving_action,
+    key_against_moves, key_with_action_on, range_column_under_keys, restore_triggers,
+    stays_on_a_node,
 };
 pub use trigger::record_move;
 pub use validation::{check_after_bulk_change, check_new};

@@ -6,6 +6,7 @@ use pg::Report;
 use pg::rows::parse_all;
 use pgrx::prelude::*;
 
+use super::actions::Event;
 use super::cache::{Cache, get_or_load};
 use super::create::create_triggers;
 use super::key::PG_CONSTRAINT;
@@ -79,6 +80,47 @@ pub fn has_keys_on_nodes(rel: pg_sys::Oid) -> Result<bool, Report> {
            AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid)
          LIMIT 1";
     Ok(first_key(rel, query)?.is_some())
+}
+
+/// Whether a sharded table has a foreign key to a replicated one.
+pub fn has_key_to_replicated(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let query = "SELECT k.conname FROM pg_catalog.pg_constraint AS k
+              JOIN shardman.replicated_table AS t ON t.rel OPERATOR(pg_catalog.=) k.confrelid
+         WHERE k.conrelid OPERATOR(pg_catalog.=) $1 LIMIT 1";
+    Ok(first_key(rel, query)?.is_some())
+}
+
+/// Whether an action for this event assigns to a distribution column of a table with several partitions.
+pub fn moves_rows(rel: pg_sys::Oid, event: Event) -> Result<bool, Report> {
+    // The columns of a partition key depend on their table, also those within expressions.
+    macro_rules! keys_where {
+        ($condition:literal) => {
+            concat!(
+                "SELECT k.conname FROM pg_catalog.pg_constraint AS k
+                      JOIN shardman.sharded_table AS t ON t.rel OPERATOR(pg_catalog.=) k.conrelid
+                      JOIN shardman.placement AS p ON (p.group_id, p.pnum) OPERATOR(pg_catalog.=) (t.group_id, 1)
+                      JOIN pg_catalog.pg_depend AS d ON (d.classid, d.objid, d.refobjid, d.deptype) OPERATOR(pg_catalog.=)
+                           ('pg_catalog.pg_class'::pg_catalog.regclass, t.rel, t.rel, 'i')
+                 WHERE k.confrelid OPERATOR(pg_catalog.=) $1 AND d.objsubid OPERATOR(pg_catalog.=) ANY ",
+                $condition
+            )
+        };
+    }
+    let query = match event {
+        Event::Update => {
+            keys_where!("(k.conkey) AND k.confupdtype OPERATOR(pg_catalog.=) ANY ('{c,n,d}')")
+        }
+        Event::Delete => keys_where!(
+            "(coalesce(k.confdelsetcols, k.conkey)) AND k.confdeltype OPERATOR(pg_catalog.=) ANY ('{n,d}')"
+        ),
+    };
+    Ok(first_key(rel, query)?.is_some())
+}
+
+/// Whether a table is replicated, and a foreign key to it has an action that [`moves_rows`].
+pub fn has_moving_action(rel: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(registry()?.replicated_of(rel).is_some()
+        && (moves_rows(rel, Event::Update)? || moves_rows(rel, Event::Delete)?))
 }
 
 /// The column of a table's ranges, if it has ranges and our triggers enforce a foreign or unique key of it.

@@ -35,6 +35,7 @@ use crate::node::identity;
 use crate::node::worker::default_search_path;
 use crate::rpc::node_session::is_called_by_node;
 use crate::tables::calls::function_info;
+use crate::tables::references::moving_actions;
 use crate::tables::triggers::reports;
 use crate::transfer::RowExecutor;
 
@@ -203,6 +204,7 @@ impl Target {
             compat::skip_check_constraints(result);
             compat::keep_generated_values(result, estate);
             (*result).ri_TrigDesc = internal_triggers((*result).ri_TrigDesc, checks)?;
+            moving_actions::disable_built_in(result)?;
             Ok(Target { table, key, by_content: None, reader })
         }
     }

@@ -37,7 +37,7 @@ pub struct Outermost {
 impl Outermost {
     /// The statement that `estate` runs.
     pub fn new(estate: *mut EState) -> Outermost {
-        Outermost { estate, actions: ColocatedActions::default() }
+        Outermost { estate, actions: ColocatedActions::following() }
     }
 }
 

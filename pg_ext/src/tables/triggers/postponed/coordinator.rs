@@ -10,24 +10,35 @@ use pg::lists::cells;
 use pg::{Report, executor};
 use pgrx::pg_sys::{self, CommandId, QueryDesc, ResultRelInfo};
 
-use super::FIRE;
-use crate::catalog::database;
+use super::{FIRE, FIRE_SOME};
+use crate::catalog::{database, registry};
 use crate::node::serving;
 use crate::tables::references;
+
+/// The nodes that statements have used, by the numbers of these.
+type Used = BTreeMap<CommandId, BTreeSet<NodeId>>;
 
 thread_local! {
     /// The nodes that each postponing statement has used. Its number is the command id of its snapshot, which
     /// distinguishes it from the statements of its triggers and functions.
-    static RUNNING: RefCell<BTreeMap<CommandId, BTreeSet<NodeId>>> = const { RefCell::new(BTreeMap::new()) };
+    static RUNNING: RefCell<Used> = const { RefCell::new(BTreeMap::new()) };
+    /// For each statement whose triggers are firing, the nodes that have yet to check its keys to replicated tables.
+    static UNCHECKED: RefCell<BTreeMap<*mut pg_sys::EState, Used>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// The number of a running statement. Those of its actions are greater.
-struct Postponing(CommandId);
+/// A running statement.
+struct Postponing {
+    /// The statement's number. Those of its actions are greater.
+    number: CommandId,
+    estate: *mut pg_sys::EState,
+    writes_replicated: bool,
+}
 
 impl Drop for Postponing {
     fn drop(&mut self) {
         // The thread's variables are gone if the process is exiting, and then nothing is left to forget.
-        RUNNING.try_with(|running| running.borrow_mut().split_off(&self.0)).ok();
+        RUNNING.try_with(|running| running.borrow_mut().split_off(&self.number)).ok();
+        UNCHECKED.try_with(|all| all.borrow_mut().remove(&self.estate)).ok();
     }
 }
 
@@ -79,14 +90,26 @@ pub unsafe fn begin(statement: *mut QueryDesc, is_via_parent: bool) -> Result<()
     }
     // SAFETY: a started statement has its executor's state and its snapshot.
     unsafe {
+        let (estate, number, registry) =
+            ((*statement).estate, (*(*statement).snapshot).curcid, registry()?);
+        let writes_replicated = cells::<ResultRelInfo>((*estate).es_opened_result_relations)
+            .any(|it| registry.triggered_of((*(*it).ri_RelationDesc).rd_id).is_some());
+        let is_part_of_caller = is_via_parent && executor::leaves_triggers_to_caller(estate);
+        // A row that one action moves may still have an old value for the next one.
+        let is_action = is_part_of_caller || is_via_parent && references::is_acting();
         for (table, has_parts) in BTreeSet::from_iter(changed_in_steps(statement, is_via_parent)) {
             if references::key_with_action_on(table.into())?.is_some()
                 || references::has_deferrable_index(table.into())?
                 || has_parts && references::has_keys_on_nodes(table.into())?
+                || (writes_replicated || is_action)
+                    && references::has_key_to_replicated(table.into())?
             {
-                let (estate, number) = ((*statement).estate, (*(*statement).snapshot).curcid);
-                if !(is_via_parent && executor::leaves_triggers_to_caller(estate)) {
-                    executor::run_before_triggers(estate, Postponing(number), end);
+                if !is_part_of_caller {
+                    executor::run_before_triggers(
+                        estate,
+                        Postponing { number, estate, writes_replicated },
+                        end,
+                    );
                 }
                 RUNNING.with_borrow_mut(|running| running.insert(number, BTreeSet::new()));
                 break;
@@ -116,13 +139,39 @@ unsafe fn end(statement: &Postponing, estate: *mut pg_sys::EState) {
     // SAFETY: the statement is still running.
     unsafe {
         pg::callback(|| {
-            let postponed = RUNNING.with_borrow_mut(|running| running.split_off(&statement.0));
-            postponed.into_iter().try_for_each(|(number, nodes)| {
-                Everywhere::open(&Vec::from_iter(nodes))?
-                    .send(&format!("{FIRE}{number}"))?
-                    .collect()
-            })
+            let postponed = RUNNING.with_borrow_mut(|running| running.split_off(&statement.number));
+            if !statement.writes_replicated {
+                return fire(FIRE, &postponed);
+            }
+            fire(FIRE_SOME, &postponed)?;
+            UNCHECKED.with_borrow_mut(|all| all.insert(estate, postponed));
+            Ok(())
         });
         fdw::process_reports(estate);
     }
+}
+
+/// Has the nodes check the keys to replicated tables, whose changes the statement's triggers have sent by now. A frame
+/// without destructors.
+#[allow(unsafe_code)]
+pub unsafe fn after_triggers(estate: *mut pg_sys::EState) {
+    if UNCHECKED.with_borrow(|all| all.contains_key(&estate)) {
+        // SAFETY: this frame has nothing to drop.
+        unsafe {
+            pg::callback(|| {
+                fire(
+                    FIRE,
+                    &UNCHECKED.with_borrow_mut(|all| all.remove(&estate)).unwrap_or_default(),
+                )
+            })
+        }
+    }
+}
+
+fn fire(request: &str, postponed: &Used) -> Result<(), pg::Error> {
+    postponed.iter().try_for_each(|(number, nodes)| {
+        Everywhere::open(&Vec::from_iter(nodes.iter().copied()))?
+            .send(&format!("{request}{number}"))?
+            .collect()
+    })
 }

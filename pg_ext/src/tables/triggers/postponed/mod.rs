@@ -10,3 +10,5 @@ pub mod participant;
 
 /// Followed by a statement's number, this asks a node to fire the triggers that it has postponed for it.
 const FIRE: &str = "/* shardman: fire postponed triggers */ SELECT ";
+/// Like [`FIRE`], but leaves the checks of keys to replicated tables, whose changes the node has yet to get.
+const FIRE_SOME: &str = "/* shardman: fire some postponed triggers */ SELECT ";

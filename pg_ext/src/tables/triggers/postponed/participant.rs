@@ -13,7 +13,8 @@ use pgrx::itemptr::item_pointer_get_both;
 use pgrx::pg_sys::{self, Datum, ItemPointerData, Oid, QueryDesc, ResultRelInfo, SubTransactionId};
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting};
 
-use super::FIRE;
+use super::{FIRE, FIRE_SOME};
+use crate::catalog::registry;
 use crate::node::session_kind::is_node_session;
 use crate::tables::references::built_in;
 use crate::tables::triggers::reports;
@@ -29,6 +30,8 @@ struct Event {
     subtransaction: SubTransactionId,
     partition: Oid,
     trigger: Oid,
+    /// The table at the other end of a foreign key.
+    other: Oid,
     operation: u32,
     /// The row as it was and as it is; for INSERT, DELETE and a row that has moved out both are the same.
     rows: [ItemPointerData; 2],
@@ -108,6 +111,7 @@ unsafe extern "C-unwind" fn record_event(call: pg_sys::FunctionCallInfo) -> Datu
             subtransaction: pg_sys::GetCurrentSubTransactionId(),
             partition: (*data.tg_relation).rd_id,
             trigger: (*data.tg_trigger).tgoid,
+            other: (*data.tg_trigger).tgconstrrelid,
             operation: data.tg_event & pg_sys::TRIGGER_EVENT_OPMASK,
             rows: [row, data.tg_newtuple.as_ref().map_or(row, |new| new.t_self)],
         }
@@ -127,9 +131,9 @@ pub unsafe fn fire_if_asked(request: *mut QueryDesc) {
         if EVENTS.with_borrow(Vec::is_empty) || !is_request(&*request) {
             return;
         }
-        let text = CStr::from_ptr((*request).sourceText).to_str();
+        let text = CStr::from_ptr((*request).sourceText).to_str().unwrap_or_default();
         let Some(Ok(statement)) =
-            text.ok().and_then(|it| it.strip_prefix(FIRE)).map(str::parse::<i32>)
+            text.strip_prefix(FIRE).or(text.strip_prefix(FIRE_SOME)).map(str::parse::<i32>)
         else {
             return;
         };
@@ -137,8 +141,11 @@ pub unsafe fn fire_if_asked(request: *mut QueryDesc) {
         reports::begin_in_function();
         raw::AfterTriggerBeginQuery();
         pg::callback(|| {
+            let registry = registry()?;
+            let is_due =
+                |it: &Event| text.starts_with(FIRE) || registry.replicated_of(it.other).is_none();
             let events: Vec<_> = EVENTS.with_borrow_mut(|all| {
-                all.extract_if(.., |it| it.statement == statement).collect()
+                all.extract_if(.., |it| it.statement == statement && is_due(it)).collect()
             });
             Ok(events.into_iter().try_for_each(|event| enqueue(estate, event))?)
         });
