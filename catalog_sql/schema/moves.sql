@@ -185,7 +185,7 @@ CREATE FUNCTION shardman.local_leftovers() RETURNS jsonb
             SELECT 'table', format('shardman_moving.%I', c.relname),
                    pg_size_pretty(greatest(pg_table_size(c.oid), (SELECT sum(pg_table_size(s.relid)) FROM pg_partition_tree(c.oid) AS s)))
             FROM pg_class AS c
-            WHERE c.relnamespace = 'shardman_moving'::regnamespace AND c.relkind IN ('r', 'p')
+            WHERE c.relnamespace = 'shardman_moving'::regnamespace AND c.relkind IN ('r', 'p') AND NOT c.relispartition
               AND NOT EXISTS (SELECT FROM live AS v JOIN shardman.sharded_table AS t ON t.group_id = v.group_id
                               WHERE c.relname ~ ('^shard_' || t.table_id || '_.*_' || v.pnum || '$'))
             UNION ALL
@@ -198,7 +198,7 @@ CREATE FUNCTION shardman.local_leftovers() RETURNS jsonb
             WHERE c.relnamespace = 'shardman_data'::regnamespace AND c.relreplident = 'f'
               -- Changes of those with replicas are sent for good.
               AND NOT EXISTS (SELECT FROM pg_publication_rel AS r JOIN pg_publication AS b ON b.oid = r.prpubid
-                              WHERE r.prrelid = c.oid AND starts_with(b.pubname, 'shardman_replica_'))
+                              WHERE r.prrelid IN (SELECT pg_partition_ancestors(c.oid)) AND starts_with(b.pubname, 'shardman_replica_'))
               AND NOT EXISTS (SELECT FROM live AS v JOIN shardman.sharded_table AS t ON t.group_id = v.group_id
                               WHERE c.relname ~ ('^shard_' || t.table_id || '_.*_' || v.pnum || '(_s[0-9]+)?$')))
         SELECT coalesce(jsonb_agg(to_jsonb(f)), '[]') FROM found AS f

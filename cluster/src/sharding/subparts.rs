@@ -137,6 +137,11 @@ impl Range {
 }
 
 impl SecondLevel {
+    /// Whether a default subpartition is attached.
+    pub fn has_default(&self) -> bool {
+        self.attached().any(|it| it.bound == SubpartBound::Default)
+    }
+
     /// The PARTITION BY clause of each partition.
     pub fn clause(&self) -> String {
         format!(" PARTITION BY {}", self.key())
@@ -222,6 +227,13 @@ impl LeafName {
 }
 
 impl LeafName {
+    /// A short form of a name: `7_3` for partition 3 of table 7, and `7_3_s2` for its subpartition 2.
+    pub fn label(name: &str) -> Option<String> {
+        let (leaf, subpart) = LeafName::parse_any(name)?;
+        let label = format!("{}_{}", leaf.table, leaf.partition);
+        Some(subpart.map_or(label.clone(), |number| format!("{label}_s{number}")))
+    }
+
     /// Reads the name of a leaf, or of a range of one, with its number.
     pub fn parse_any(name: &str) -> Option<(LeafName, Option<u32>)> {
         if let Some(leaf) = LeafName::parse(name) {
@@ -237,14 +249,17 @@ impl TableDefinition {
     pub fn subpart_statements(&self, leaf: &LeafName, parent: &str) -> Vec<String> {
         let subparts = self.second_level.iter().flat_map(SecondLevel::attached);
         subparts
-            .map(|subpart| subpart_statement(subpart, leaf, parent, &self.leaf_options))
+            .map(|subpart| {
+                subpart_statement(subpart, LEAF_SCHEMA, leaf, parent, &self.leaf_options)
+            })
             .collect()
     }
 }
 
-/// The statement that creates the table of one range.
+/// The statement that creates the table of one range in `schema`.
 pub fn subpart_statement(
     subpart: &Subpart,
+    schema: &str,
     leaf: &LeafName,
     parent: &str,
     options: &[String],
@@ -255,7 +270,7 @@ pub fn subpart_statement(
     };
     let name = quote_identifier(&leaf.subpart(subpart.number));
     let range = subpart.bound.clause();
-    format!("CREATE TABLE {LEAF_SCHEMA}.{name} PARTITION OF {parent} {range}{with}")
+    format!("CREATE TABLE {schema}.{name} PARTITION OF {parent} {range}{with}")
 }
 
 #[cfg(test)]

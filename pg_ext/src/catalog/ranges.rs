@@ -7,7 +7,6 @@ use cluster::TableId;
 use cluster::sharding::{Retention, SecondLevel, Subpart, SubpartBound};
 use cluster::sql_text::literal;
 use fdw::TransmissionModes;
-use pg::relation::printed_name;
 use pg::rows::Required;
 use pg::strings::text_of;
 use pg::{Report, syscache};
@@ -181,7 +180,7 @@ pub fn align_owners() -> Result<(), Report> {
               JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
               JOIN pg_catalog.pg_inherits AS i ON i.inhrelid OPERATOR(pg_catalog.=) c.oid
               JOIN pg_catalog.pg_class AS p ON p.oid OPERATOR(pg_catalog.=) i.inhparent
-         WHERE n.nspname OPERATOR(pg_catalog.=) 'shardman_data'
+         WHERE n.nspname OPERATOR(pg_catalog.=) ANY ('{shardman_data,shardman_moving,shardman_replica}')
            AND p.relnamespace OPERATOR(pg_catalog.=) ANY (ARRAY[n.oid, 'shardman_moving'::pg_catalog.regnamespace])
            AND c.relowner OPERATOR(pg_catalog.<>) p.relowner",
     )
@@ -311,21 +310,6 @@ impl RangeColumn {
             unsafe { pg_sys::OidFunctionCall2Coll(self.compare, self.collation, one, other) };
         (order.value() as i32).cmp(&0)
     }
-}
-
-/// Refuses replicas of a colocation group that has a table with a second level.
-pub fn refuse_replicas(group: TableId) -> Result<(), Report> {
-    let registry = registry()?;
-    for table in registry.tables().iter().filter(|table| table.group_id == group) {
-        if of(table.table_id)?.is_some() {
-            return Err(Report::not_supported(format!(
-                "partitions of {} cannot have replicas",
-                printed_name(table.rel)
-            ))
-            .detail("They are partitioned by ranges."));
-        }
-    }
-    Ok(())
 }
 
 /// Whether a relation is a sharded table with a second level.

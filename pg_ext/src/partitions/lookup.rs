@@ -5,13 +5,13 @@ use cluster::rebalance::Relocation;
 use cluster::sharding::{LeafName, SecondLevel};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::relation::{printed_name, qualified_name};
-use pg::rows::Required;
+use pg::rows::{Required, parse_all};
 use pg::{Report, locks, query, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
 use crate::catalog::relation::no_such_table;
-use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
+use crate::catalog::{ActingAs, ShardedTable, queries, ranges, registry};
 use crate::node::identity::my_identity;
 
 /// A table of the group, and what stands for the partition here: a table or a
@@ -166,9 +166,21 @@ pub fn role_name(role: pg_sys::Oid) -> String {
     quote_identifier(&syscache::role_name(role))
 }
 
-/// Locks the leaves of a moving partition, but not their parents.
+/// The tables, followed by their subpartitions. The action of a foreign key writes a subpartition without a lock on
+/// the table above it.
+pub fn with_subpartitions(tables: Vec<pg_sys::Oid>) -> Result<Vec<pg_sys::Oid>, Report> {
+    let below = queries::read_latest(
+        pg_sys::RelationRelationId,
+        "SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1) ORDER BY 1",
+        &[tables.clone().into()],
+    )?;
+    Ok([tables, parse_all(&below)?].concat())
+}
+
+/// Locks the leaves of a moving partition with their subpartitions, but not their parents.
 pub fn lock_leaves(relocation: &Relocation, timeout_ms: u32, mode: u32) -> Result<(), Report> {
-    lock_all(leaves(relocation)?.iter().map(|leaf| leaf.oid), timeout_ms, mode)
+    let leaves = leaves(relocation)?.iter().map(|leaf| leaf.oid).collect();
+    lock_all(with_subpartitions(leaves)?.into_iter(), timeout_ms, mode)
 }
 
 /// Locks relations in `mode`, waiting at most `timeout_ms` for each.

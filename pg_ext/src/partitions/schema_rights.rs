@@ -38,7 +38,7 @@ impl SchemaRights {
         let user = quote_identifier(user);
         let more = if replica_levels::are_possible() { ", shardman_replica" } else { "" };
         Ok(Spi::run(&format!(
-            "{verb} CREATE ON SCHEMA shardman_data, shardman_remote{more} {preposition} {user}"
+            "{verb} CREATE ON SCHEMA shardman_data, shardman_remote, shardman_moving{more} {preposition} {user}"
         ))?)
     }
 }

@@ -12,7 +12,7 @@ use super::checks;
 use crate::catalog::queries;
 use crate::catalog::relation::find_by_name;
 use crate::partitions::flip::Flip;
-use crate::partitions::lookup::Leaf;
+use crate::partitions::lookup::{Leaf, with_subpartitions};
 
 /// The name of the temporary CHECK constraint that lets ATTACH PARTITION skip its scan.
 const BOUND_CONSTRAINT: &str = "shardman_bound";
@@ -67,14 +67,28 @@ impl Bound {
     }
 }
 
-/// Renames those indexes of a copy whose names are taken in the schema of leaves. PostgreSQL truncates the names that
-/// it chooses, so indexes of two partitions in different schemas may have the same name.
-pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
+/// Moves a copy and its ranges to another schema.
+pub fn set_schema(copy: pg_sys::Oid, schema: &str) -> Result<(), Report> {
+    // Release 0.2.0 creates the ranges of a move's copy in their final schema.
+    for table in with_subpartitions(vec![copy])?
+        .into_iter()
+        .filter(|it| syscache::schema_name_of(*it) != schema)
+    {
+        rename_taken_indexes(table, schema)?;
+        rename_array_type(table)?;
+        Spi::run(&format!("ALTER TABLE {} SET SCHEMA {schema}", qualified_name(table)))?;
+    }
+    Ok(())
+}
+
+/// Renames those indexes of a copy whose names are taken in `schema`. PostgreSQL truncates the names that it chooses,
+/// so indexes of two partitions in different schemas may have the same name.
+fn rename_taken_indexes(copy: pg_sys::Oid, schema: &str) -> Result<(), Report> {
     let sql = "SELECT ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = $1)";
     let indexes = queries::look_up_pinned::<Vec<pg_sys::Oid>>(sql, &[copy.into()])?;
     for index in indexes.unwrap_or_default() {
         let name = syscache::relation_name(index);
-        if find_by_name(LEAF_SCHEMA, &name).is_some() {
+        if find_by_name(schema, &name).is_some() {
             let (index, name) = (qualified_name(index), quote_identifier(&free_name(&name)));
             Spi::run(&format!("ALTER INDEX {index} RENAME TO {name}"))?;
         }
@@ -82,18 +96,15 @@ pub fn rename_taken_indexes(copy: pg_sys::Oid) -> Result<(), Report> {
     Ok(())
 }
 
-/// Gives the array type of a copy in this schema a name that no other partition's has in any schema.
+/// Gives the array type of a copy a name that no other partition's has in any schema.
 /// The name that PostgreSQL chooses is unique only within one, and SET SCHEMA refuses a duplicate.
 #[allow(unsafe_code)]
-pub fn rename_array_type(leaf: &Leaf, schema: &str) -> Result<(), Report> {
-    let (Some(copy), Some(own)) = (find_by_name(schema, &leaf.name), LeafName::parse(&leaf.name))
-    else {
+fn rename_array_type(copy: pg_sys::Oid) -> Result<(), Report> {
+    let table = syscache::relation_name(copy);
+    let Some(label) = LeafName::label(&table).filter(|_| table.len() >= MAY_BE_CUT) else {
         return Ok(());
     };
-    if leaf.name.len() < MAY_BE_CUT {
-        return Ok(());
-    }
-    let name = format!("_shard_{}_{}", own.table, own.partition);
+    let name = format!("_shard_{label}");
     let array = queries::look_up_pinned::<pg_sys::Oid>(
         "SELECT a.oid FROM pg_class AS c
               JOIN pg_type AS t ON t.oid = c.reltype

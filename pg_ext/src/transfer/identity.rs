@@ -6,6 +6,7 @@ use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::generated::run_generated;
+use crate::catalog::queries;
 use crate::partitions::lookup::Leaf;
 
 /// Prepares a leaf for publication: without a usable primary key it gets REPLICA IDENTITY FULL.
@@ -69,4 +70,11 @@ fn keyless(table: pg_sys::Oid) -> Report {
     Report::not_supported(format!("cannot copy a partition of table {name}"))
         .detail("It has virtual generated columns, and no primary key to tell its rows apart by.")
         .hint(format!("ALTER TABLE {name} ADD PRIMARY KEY; then try again."))
+}
+
+/// Whether a table has REPLICA IDENTITY FULL, whatever the transaction's snapshot shows.
+pub fn has_full_identity(table: pg_sys::Oid) -> Result<bool, Report> {
+    let sql = "SELECT 1 FROM pg_catalog.pg_class
+               WHERE oid OPERATOR(pg_catalog.=) $1 AND relreplident OPERATOR(pg_catalog.=) 'f'";
+    Ok(!queries::read_latest(pg_sys::RelationRelationId, sql, &[table.into()])?.is_empty())
 }

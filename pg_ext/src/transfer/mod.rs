@@ -20,12 +20,13 @@ mod throttle;
 mod writer;
 
 pub use applier::ChangeApplier;
-pub use attach::{Bound, index_name, rename_array_type, rename_taken_indexes};
+pub use attach::{Bound, index_name, set_schema};
 pub use change_source::ChangeSource;
 pub use checks::{checks_of, drop_refusing_checks};
 pub use executor::RowExecutor;
 pub use identity::{
-    create_lookup_index, ensure_replica_identity, has_generated, has_key, set_replica_identity,
+    create_lookup_index, ensure_replica_identity, has_full_identity, has_generated, has_key,
+    set_replica_identity,
 };
 pub use input::with_base_types;
 pub use publications::{drop_emptied_publications, drop_publication, has_publication};

@@ -5,7 +5,6 @@ use cluster::sharding::{LEAF_SCHEMA, LeafName, subpart_statement};
 use pg::{Report, query};
 use pgrx::prelude::*;
 
-use super::attach::rename_array_type;
 use super::checks;
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
@@ -27,7 +26,6 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
              INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION {more}){with}{}",
         tablespace_clause(leaf.parent)
     ))?;
-    rename_array_type(leaf, schema)?;
     find_by_name(schema, &leaf.name)
         .map_or(Ok(()), |copy| checks::drop_refusing_checks(leaf.parent, copy))?;
     let owner = owner_of(leaf.parent)?;
@@ -38,13 +36,12 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         let rights = SchemaRights::borrow()?;
         // Detached ranges come first, since they may overlap others.
         for subpart in level.subparts.iter().filter(|it| it.is_detached) {
-            Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
+            Spi::run(&subpart_statement(subpart, LEAF_SCHEMA, &own, &name, &leaf.options))?;
             let range = quote_identifier(&own.subpart(subpart.number));
             Spi::run(&format!("ALTER TABLE {name} DETACH PARTITION {LEAF_SCHEMA}.{range}"))?;
         }
-        // Subpartitions are reached only through the leaf, so they are created in their final schema.
         for subpart in level.attached() {
-            Spi::run(&subpart_statement(subpart, &own, &name, &leaf.options))?;
+            Spi::run(&subpart_statement(subpart, schema, &own, &name, &leaf.options))?;
         }
         rights.give_back()?;
     }

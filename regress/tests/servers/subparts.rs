@@ -83,15 +83,10 @@ fn ranges_come_and_go_in_every_partition() -> anyhow::Result<()> {
             "CREATE TABLE t (a int, b int, FOREIGN KEY (a, b) REFERENCES t) WITH (distributed_by = 'a', partition_by = 'b')",
             "42704",
         ),
-        (
-            "CREATE TABLE t (a int) WITH (distributed_by = 'a', colocate_with = 'reading', replicas = 1)",
-            "0A000",
-        ),
     ] {
         refused(&session, sql, code)?;
     }
     let superuser = cluster.superuser(1)?;
-    refused(&superuser, "SELECT shardman.set_replevel('reading', 1)", "0A000")?;
 
     // Each node looks only where the rows can be.
     for node in 1..=3 {
@@ -744,5 +739,5 @@ fn no_range_is_due_twice_when_the_clocks_go_back() -> anyhow::Result<()> {
     let hours = "SELECT array_agg(extract(hour FROM partition_bound[1]::timestamp) ORDER BY snum)
                  FROM shardman.subparts_due('m', '2099-10-25 00:00+00')";
     assert_eq!(session.value(hours)?, "{1,2,3}");
-    Ok(())
+    session.run("SELECT shardman.create_subpart('m', snum, partition_bound) FROM shardman.subparts_due('m', '2099-10-25 00:00+00')")
 }

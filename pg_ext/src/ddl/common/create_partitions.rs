@@ -35,10 +35,10 @@ pub fn create_from_definition(definition: &TableDefinition) -> Result<(), Report
     make_foreign_leaves(definition, rel)?;
     borrowed.give_back()?;
     register_table(definition, rel)?;
-    match &definition.second_level {
-        Some(level) => ranges::register(definition.table_id, rel, level),
-        None => replicas::add_table(definition.table_id),
+    if let Some(level) = &definition.second_level {
+        ranges::register(definition.table_id, rel, level)?;
     }
+    replicas::add_table(definition.table_id)
 }
 
 /// Gives the parent `rel` its remote partitions. The caller has CREATE on their schema.
@@ -81,7 +81,7 @@ pub fn attach(definition: &TableDefinition) -> Result<(), Report> {
 pub fn inherit_compression(parent: pg_sys::Oid) -> Result<(), Report> {
     let Some(table) = registry()?.table_of(parent).map(|it| it.table_id) else { return Ok(()) };
     let (_own_work, _acting) = (OwnWork::begin(), ActingAs::owner_of_the_catalogs());
-    let replicas: Vec<_> = replicas::replicas_of(table)?.into_iter().map(|(rel, _)| rel).collect();
+    let replicas = replicas::relations_of(table)?;
     let statements = queries::look_up_pinned::<Vec<String>>(
         "SELECT array_agg(format('ALTER TABLE ONLY %s ALTER %I SET COMPRESSION %s', c.oid::regclass, a.attname,
                                  CASE p.attcompression WHEN 'p' THEN 'pglz' WHEN 'l' THEN 'lz4' ELSE 'default' END))

@@ -33,7 +33,7 @@ use super::replicated::create;
 use super::sequences::options::share_used_sequences;
 use super::{ranges, sequences};
 use crate::catalog::key_types::{check_key_collation, check_key_type, hashed_as};
-use crate::catalog::{next_table_id, read_definition, registry, relation, replica_levels};
+use crate::catalog::{next_table_id, read_definition, registry, relation};
 use crate::ddl::common::options::without_shardman_options;
 use crate::ddl::common::parse_tree::{NewRelation, strings_of};
 use crate::ddl::common::partition_key::check_distribution_type;
@@ -230,16 +230,13 @@ impl CreatedTable {
         let is_new = self.root.as_ref().is_none_or(|root| root.is_new);
         let by_default = || Some(settings::replicas()).filter(|it| *it > 0 && is_new);
         match self.distribution.replicas {
-            Some(0) | None if self.distribution.ranges.is_some() => {
-                match replica_levels::levels()?.get(&group) {
-                    Some(_) => crate::catalog::ranges::refuse_replicas(group),
-                    None => Ok(()),
-                }
-            }
-            Some(count) => {
-                crate::catalog::ranges::refuse_replicas(group)?;
-                replicas::set_group_level(group, count)
-            }
+            Some(count @ 1..) => replicas::set_group_level(group, count),
+            // The default does not apply to a table with ranges, which could not be detached then.
+            _ if self.distribution.ranges.is_some() => match replicas::may_have_replicas(group)? {
+                true => replicas::check_version_for_ranges(),
+                false => Ok(()),
+            },
+            Some(count) => replicas::set_group_level(group, count),
             None => by_default().map_or(Ok(()), |count| replicas::set_group_level(group, count)),
         }
     }

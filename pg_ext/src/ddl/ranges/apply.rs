@@ -3,26 +3,40 @@
 use cluster::TableId;
 use cluster::ddl::SubpartChange;
 use cluster::identifier::quote_identifier;
-use cluster::sharding::{LEAF_SCHEMA, LeafName};
+use cluster::sharding::{LEAF_SCHEMA, LeafName, REPLICA_SCHEMA};
 use pg::Report;
 use pg::relation::{owner_name, owner_of};
 use pgrx::prelude::*;
 
 use crate::catalog::constraints::set_validated;
 use crate::catalog::own_work::OwnWork;
+use crate::catalog::relation::find_relation;
 use crate::catalog::tablespaces::tablespace_clause;
 use crate::catalog::{ActingAs, ShardedTable, ranges, registry};
 use crate::ddl::foreign_keys::{enforce, enforce_without_validation, follow};
+use crate::ha::replicas;
 use crate::partitions::lookup::catalog_list;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::tables::{references, unique};
+use crate::transfer::has_full_identity;
 use crate::txn::statement_snapshot::LatestHere;
 
-/// Changes the partitions that are here, and what the node knows of them.
+/// Changes the partitions and replicas that are here, and what the node knows of them.
 pub fn apply(table: TableId, change: &SubpartChange) -> Result<(), Report> {
     let registry = registry()?;
     let Some(table) = registry.table(table) else { return Ok(()) };
-    leaves_here(table)?.iter().try_for_each(|leaf| change_leaf(table, leaf, change))?;
+    let replicas = match for_replicas(table.table_id, change)? {
+        ForReplicas::AtOnce => replicas::lock_replicas(table.table_id)?,
+        ForReplicas::AfterDraining => replicas::up_to_date(table.table_id)?,
+        ForReplicas::Nothing | ForReplicas::Dropped => Vec::new(),
+    };
+    for leaf in replicas.iter().filter_map(|(_, leaf)| LeafName::parse(&leaf.name)) {
+        change_tables(table, REPLICA_SCHEMA, &leaf, change)?;
+    }
+    for leaf in leaves_here(table)? {
+        change_tables(table, LEAF_SCHEMA, &leaf, change)?;
+        change_keys(table, &leaf, change)?;
+    }
     match change {
         SubpartChange::Create(subpart) | SubpartChange::Attach(subpart) => {
             ranges::record_range(table.table_id, subpart)
@@ -33,16 +47,47 @@ pub fn apply(table: TableId, change: &SubpartChange) -> Result<(), Report> {
     }
 }
 
-fn change_leaf(
+/// What a change of ranges means for the replicas of its table.
+pub enum ForReplicas {
+    /// The change does not concern them.
+    Nothing,
+    /// They follow the change, whatever rows are on their way.
+    AtOnce,
+    /// They follow the change when they have all earlier rows.
+    AfterDraining,
+    /// They cannot follow the change.
+    Dropped,
+}
+
+/// Classifies a change that has not been applied yet.
+pub fn for_replicas(table: TableId, change: &SubpartChange) -> Result<ForReplicas, Report> {
+    Ok(match change {
+        SubpartChange::Retain(_) => ForReplicas::Nothing,
+        // A replica's default partition may still have rows of the new range that its source has deleted.
+        SubpartChange::Create(_) if ranges::of(table)?.is_some_and(|it| it.has_default()) => {
+            ForReplicas::AfterDraining
+        }
+        SubpartChange::Create(_) => ForReplicas::AtOnce,
+        SubpartChange::Drop { .. } => ForReplicas::AfterDraining,
+        SubpartChange::Detach { .. } | SubpartChange::Attach(_) => ForReplicas::Dropped,
+    })
+}
+
+/// Changes the ranges of the leaf or replica in `schema`.
+fn change_tables(
     table: &ShardedTable,
+    schema: &str,
     leaf: &LeafName,
     change: &SubpartChange,
 ) -> Result<(), Report> {
-    let parent = format!("{LEAF_SCHEMA}.{}", quote_identifier(leaf.as_str()));
-    let name = |number| format!("{LEAF_SCHEMA}.{}", quote_identifier(&leaf.subpart(number)));
+    let parent = format!("{schema}.{}", quote_identifier(leaf.as_str()));
+    let name = |number| format!("{schema}.{}", quote_identifier(&leaf.subpart(number)));
     let statements = match change {
         SubpartChange::Create(subpart) => {
-            vec![create_statement(table, &parent, &name(subpart.number))]
+            let name = name(subpart.number);
+            let identity = has_full_identity(find_relation(schema, leaf.as_str())?)?
+                .then(|| format!("ALTER TABLE {name} REPLICA IDENTITY FULL"));
+            [create_statement(table, &parent, &name)].into_iter().chain(identity).collect()
         }
         SubpartChange::Attach(subpart) => {
             give_to_owner(table, &name(subpart.number))?;
@@ -65,7 +110,16 @@ fn change_leaf(
         let (name, bound) = (name(subpart.number), subpart.bound.clause());
         Spi::run(&format!("ALTER TABLE {parent} ATTACH PARTITION {name} {bound}"))?;
     }
-    rights.give_back()?;
+    rights.give_back()
+}
+
+/// Has the foreign keys of a leaf follow a change of its ranges.
+fn change_keys(
+    table: &ShardedTable,
+    leaf: &LeafName,
+    change: &SubpartChange,
+) -> Result<(), Report> {
+    let name = |number| format!("{LEAF_SCHEMA}.{}", quote_identifier(&leaf.subpart(number)));
     match change {
         SubpartChange::Create(_) => enforce_without_validation(table.rel, leaf.partition.0),
         // A detached range lacks the foreign keys that were added meanwhile, which may be newer than

@@ -8,10 +8,12 @@ use pg::relation::{check_owner, printed_name};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
-use super::apply::apply;
+use super::apply::{ForReplicas, apply, for_replicas};
 use super::bounds::new_subpart;
-use crate::catalog::{ranges, registry};
-use crate::ddl::common::in_use::prepare_tables_for_ddl;
+use crate::catalog::relation::no_such_table;
+use crate::catalog::{ranges, registry, replica_levels};
+use crate::ddl::common::in_use::check_table_not_moving;
+use crate::ha::replicas;
 use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{lock_ddl, need_every_member, send};
 use crate::tables::references::{self, End};
@@ -68,7 +70,7 @@ pub fn create(rel: pg_sys::Oid, number: i32, bounds: &[Option<String>]) -> Resul
 
 /// Prepares a new subpartition beside a default one, which every node has to search for rows of the new one.
 pub fn lock_default(rel: pg_sys::Oid, level: &SecondLevel) -> Result<(), Report> {
-    if level.attached().all(|it| it.bound != SubpartBound::Default) {
+    if !level.has_default() {
         return Ok(());
     }
     lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
@@ -164,7 +166,7 @@ pub fn begin(rel: pg_sys::Oid) -> Result<(TableId, SecondLevel), Report> {
     };
     check_owner(rel)?;
     let level = ranges::of(table)?.ok_or_else(|| has_no_ranges(rel))?;
-    prepare_tables_for_ddl(&[rel])?;
+    check_table_not_moving(rel)?;
     Ok((table, level))
 }
 
@@ -188,6 +190,24 @@ fn existing(rel: pg_sys::Oid, level: &SecondLevel, number: i32) -> Result<&Subpa
 
 /// Applies a change of ranges on all nodes.
 pub fn apply_everywhere(table: TableId, change: SubpartChange) -> Result<(), Report> {
+    let (rel, group) = registry()?
+        .table(table)
+        .map(|it| (it.rel, it.group_id))
+        .ok_or_else(|| no_such_table(table))?;
+    match for_replicas(table, &change)? {
+        ForReplicas::Nothing => {}
+        ForReplicas::AtOnce => replicas::drop_unable_to_follow(group).map(drop)?,
+        ForReplicas::AfterDraining => replicas::drain_streams(rel).map(drop)?,
+        ForReplicas::Dropped if replica_levels::levels()?.get(&group).is_some_and(|it| *it > 0) => {
+            return Err(Report::not_supported(format!(
+                "cannot detach a subpartition of {}",
+                printed_name(rel)
+            ))
+            .detail("The table has replicas, and a failover would lose the detached rows.")
+            .hint("Copy the rows that you need with a query, and then drop the subpartition."));
+        }
+        ForReplicas::Dropped => replicas::drop_all_for_change(group)?,
+    }
     let command = NodeCommand::ChangeSubpart { table, change: change.clone() };
     send::send_to_all_while(&command, || apply(table, &change))
 }

@@ -13,7 +13,7 @@ use super::publisher::{lagging_replica_nodes, replica_nodes_of};
 use super::reconciler::may_have_replicas;
 use super::sql::{drop_all_for_change, drop_for_change};
 use crate::catalog::{find_catalog, queries, registry};
-use crate::partitions::lookup::leaves_here;
+use crate::partitions::lookup::{leaves_here, with_subpartitions};
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
 use crate::rpc::peers;
 use crate::rpc::query::RemoteQuery;
@@ -80,10 +80,12 @@ fn settle_replicas(table: i64) -> SetOfIterator<'static, i32> {
 fn settle_here(table: TableId) -> Result<Vec<NodeId>, Report> {
     let (mut replica_nodes, mut is_written) = (Vec::new(), false);
     for leaf in leaves_here(table)? {
-        // Waits for transactions that are prepared.
-        locks::lock_relation(leaf.oid, pg_sys::ShareLock);
+        for rel in with_subpartitions(vec![leaf.oid])? {
+            // Waits for transactions that are prepared.
+            locks::lock_relation(rel, pg_sys::ShareLock);
+            is_written |= compat::is_written_by_transaction(rel);
+        }
         replica_nodes.extend(replica_nodes_of(&leaf.name)?);
-        is_written |= compat::is_written_by_transaction(leaf.oid);
     }
     replica_nodes.sort_unstable();
     replica_nodes.dedup();

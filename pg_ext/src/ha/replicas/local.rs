@@ -16,11 +16,11 @@ use pgrx::prelude::*;
 
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
-use crate::catalog::relation::find_by_name;
+use crate::catalog::relation::{find_by_name, find_relation};
 use crate::catalog::replica_levels::are_possible;
 use crate::catalog::{ActingAs, find_catalog, forget_registry, queries, registry};
 use crate::partitions::lookup::{Leaf, leaves, leaves_of};
-use crate::transfer::{has_publication, lock_leftovers};
+use crate::transfer::{has_publication, lock_leftovers, set_schema};
 
 /// A replica on this node, which covers one partition of every table of a colocation group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,8 +129,7 @@ pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
         if find_by_name(REPLICA_SCHEMA, &leaf.name).is_some() {
             Spi::run(&format!("DROP TABLE {}", leaf.within(REPLICA_SCHEMA)))?;
         }
-        let copy = leaf.within(MOVING_SCHEMA);
-        Spi::run(&format!("ALTER TABLE {copy} SET SCHEMA {REPLICA_SCHEMA}"))?;
+        set_schema(find_relation(MOVING_SCHEMA, &leaf.name)?, REPLICA_SCHEMA)?;
     }
     note_change();
     query::update(
@@ -282,7 +281,8 @@ pub fn drop_all() -> Result<(), Report> {
     }
     run_generated(&format!(
         "SELECT pg_catalog.format('DROP TABLE {REPLICA_SCHEMA}.%I', relname) FROM pg_catalog.pg_class
-         WHERE relkind OPERATOR(pg_catalog.=) 'r' AND relname OPERATOR(pg_catalog.<>) 'commit_decision'
+         WHERE relkind OPERATOR(pg_catalog.=) ANY ('{{r,p}}') AND NOT relispartition
+           AND relname OPERATOR(pg_catalog.<>) 'commit_decision'
            AND relnamespace OPERATOR(pg_catalog.=) '{REPLICA_SCHEMA}'::pg_catalog.regnamespace"
     ))?;
     for table in ["replica_level", "held_replica", "replica_source"] {
@@ -302,7 +302,7 @@ pub fn sweep() -> Result<(), Report> {
     Spi::run("LOCK TABLE shardman.held_replica IN SHARE ROW EXCLUSIVE MODE")?;
     let held = all()?;
     let names = query::get_one::<Vec<String>>(
-        "SELECT array_agg(relname::text) FROM pg_class WHERE relkind = 'r'
+        "SELECT array_agg(relname::text) FROM pg_class WHERE relkind = ANY ('{r,p}')
            AND relnamespace = $1::regnamespace",
         &[REPLICA_SCHEMA.into()],
     )?;

@@ -48,10 +48,12 @@ pub use publisher::{
 pub use reads::replicas;
 pub use reconciler::{Reconciler, may_have_replicas, set_wanted_count};
 pub use schema::{
-    Following, add_table, align, align_everywhere, can_follow, drop_table, replicas_of,
-    wait_until_applied,
+    Following, add_table, align, align_everywhere, can_follow, drop_table, lock_replicas,
+    relations_of, up_to_date, wait_until_applied,
 };
-pub use sql::{drop_all_for_change, is_wanted, set_group_level, set_level};
+pub use sql::{
+    check_version_for_ranges, drop_all_for_change, is_wanted, set_group_level, set_level,
+};
 
 /// The name of the streams that bring changes to this node.
 pub fn own_stream() -> Result<String, Report> {

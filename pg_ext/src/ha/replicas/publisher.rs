@@ -243,6 +243,12 @@ fn add_leaf(leaf: &Leaf, name: &str) -> Result<(), Report> {
         return Ok(());
     }
     let _acting = ActingAs::owner_of_the_catalogs();
+    // The changes of a range are sent as those of its leaf. The row lock makes two jobs take turns.
+    let by_range = "SELECT EXISTS (SELECT FROM (
+        SELECT FROM pg_publication WHERE pubname = $1::name AND NOT pubviaroot FOR UPDATE) AS p)";
+    if leaf.second_level()?.is_some() && query::get_one(by_range, &[name.into()])? == Some(true) {
+        Spi::run(&format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = true)"))?;
+    }
     Ok(Spi::run(&format!("ALTER PUBLICATION {name} ADD TABLE {}", leaf.within(LEAF_SCHEMA)))?)
 }
 

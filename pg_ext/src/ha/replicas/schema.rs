@@ -18,7 +18,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::printed::as_printed;
 use crate::catalog::relation::find_by_name;
 use crate::catalog::{ActingAs, find_catalog, queries, registry, replica_levels};
-use crate::partitions::lookup::{Leaf, leaf_of, owner_of};
+use crate::partitions::lookup::{Leaf, leaf_of, owner_of, with_subpartitions};
 use crate::partitions::row_triggers::RowTriggers;
 use crate::partitions::schema_rights::SchemaRights;
 use crate::schema_change::{self, send};
@@ -127,8 +127,13 @@ pub fn align(table: TableId) -> Result<(), Report> {
     rights.give_back()
 }
 
+/// The local replicas of a table, and their subpartitions.
+pub fn relations_of(table: TableId) -> Result<Vec<pg_sys::Oid>, Report> {
+    with_subpartitions(replicas_of(table)?.into_iter().map(|(replica, _)| replica).collect())
+}
+
 /// The replicas of a table that are here, and the leaves that they stand for.
-pub fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
+fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
     let mut replicas = Vec::new();
     for held in held_of(table)? {
         let leaf = leaf_of(table, held.partition)?;
@@ -138,7 +143,7 @@ pub fn replicas_of(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
 }
 
 /// A table's local replicas, once they have applied all that was received. Later changes wait for this transaction.
-fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
+pub fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
     drop_if_replaying(table)?;
     let deadline = Instant::now() + REPLICA_APPLY_TIMEOUT;
     let mut sources: Vec<(NodeId, bool)> = Vec::new();
@@ -151,7 +156,13 @@ fn up_to_date(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
             local::drop_held(&held)?;
         }
     }
-    if !sources.is_empty() {
+    lock_replicas(table)
+}
+
+/// A table's local replicas, whatever they have applied. Further changes wait for this transaction.
+pub fn lock_replicas(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report> {
+    drop_if_replaying(table)?;
+    if !held_of(table)?.is_empty() {
         lock_definition(table, pg_sys::ExclusiveLock);
         local::note_change();
     }

@@ -15,7 +15,7 @@ use super::{drop_replicas, local};
 use crate::catalog::replica_levels::levels;
 use crate::catalog::{queries, ranges, registry};
 use crate::jobs;
-use crate::node::log_client;
+use crate::node::{log_client, serving};
 use crate::partitions::lookup::partition_of;
 use crate::rpc::peers::active;
 use crate::schema_change::{self, lock_ddl, send};
@@ -43,12 +43,14 @@ pub fn set_level(rel: pg_sys::Oid, level: i32) -> Result<(), Report> {
         )
         .hint("Replicated tables are on every node anyway."));
     };
-    ranges::refuse_replicas(group)?;
     set_group_level(group, count)
 }
 
 /// Sets the number of replicas of a group and its unique keys on all nodes. The transaction must hold the DDL lock.
 pub fn set_group_level(group: TableId, count: u16) -> Result<(), Report> {
+    if count > 0 {
+        check_ranges(group)?;
+    }
     // A table cannot be written without the values of its unique keys.
     let of_keys = queries::look_up::<Vec<i64>>(
         "SELECT ARRAY(
@@ -70,6 +72,31 @@ pub fn set_group_level(group: TableId, count: u16) -> Result<(), Report> {
         }
         want_everywhere(group, count)
     })
+}
+
+/// Refuses replicas of a group with a detached range, which a failover would lose.
+fn check_ranges(group: TableId) -> Result<(), Report> {
+    for table in registry()?.tables().iter().filter(|table| table.group_id == group) {
+        let Some(level) = ranges::of(table.table_id)? else { continue };
+        check_version_for_ranges()?;
+        if let Some(detached) = level.subparts.iter().find(|it| it.is_detached) {
+            return Err(Report::not_supported(format!(
+                "partitions of {} cannot have replicas",
+                printed_name(table.rel)
+            ))
+            .detail(format!(
+                "Subpartition {} is detached, and a failover would lose its rows.",
+                detached.number
+            ))
+            .hint("Use shardman.attach_subpart() or shardman.drop_subpart() first."));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses replicas of a table with ranges while a node could not keep them.
+pub fn check_version_for_ranges() -> Result<(), Report> {
+    serving::needs_catalog_0_3("a replica of a table with ranges")
 }
 
 fn want_everywhere(group: TableId, count: u16) -> Result<(), Report> {
@@ -105,7 +132,7 @@ fn create(part_name: &str, node: i32) -> Result<i64, Report> {
         )
         .hint("Choose a node other than the partition's owner for the replica."));
     }
-    ranges::refuse_replicas(group)?;
+    check_ranges(group)?;
     let part_name = part_name.to_owned();
     let kind = JobKind::CreateReplica {
         part_name,

@@ -2,16 +2,16 @@
 //! leaves of a sharded table, or a replicated table itself.
 
 use cluster::TableId;
+use cluster::identifier::Qualified;
 use cluster::sharding::{LeafName, REPLICA_SCHEMA};
 use pg::relation::qualified_name;
-use pg::{Report, rows, transaction};
+use pg::{Report, rows, syscache, transaction};
 use pgrx::prelude::*;
 
-use crate::catalog::registry;
+use crate::catalog::{ranges, registry};
 use crate::ha::replicas;
 use crate::jobs::kind::LooseIndex;
 use crate::jobs::top_level;
-use crate::partitions::lookup;
 
 /// A table of this node with rows: a leaf, a subpartition, or the copy of a replicated table.
 pub struct Leaf {
@@ -31,28 +31,28 @@ pub fn leaves_of(table: TableId) -> Result<Vec<Leaf>, Report> {
          WHERE t.table_id OPERATOR(pg_catalog.=) $1 AND c.relkind OPERATOR(pg_catalog.=) 'r'
          ORDER BY 1";
     let rows = transaction::in_transaction(|| rows::select(sql, &[(table.0 as i64).into()]))?;
-    let leaf =
-        |(name, qualified): (String, String)| Some(Leaf { label: Some(label(&name)?), qualified });
+    let leaf = |(name, qualified): (String, String)| {
+        Some(Leaf { label: Some(LeafName::label(&name)?), qualified })
+    };
     let leaves: Vec<_> = rows.into_iter().filter_map(leaf).collect();
     let copy = copy_of(table)?.map(|qualified| Leaf { label: None, qualified });
     Ok(leaves.into_iter().chain(copy).collect())
 }
 
-/// This node's replicas of other nodes' leaves of a table.
+/// This node's replicas of other nodes' leaves of a table, or their subpartitions.
 pub fn replicas_of(table: TableId) -> Result<Vec<Leaf>, Report> {
-    let replicas = transaction::in_transaction(|| replicas::replicas_of(table))?.into_iter();
-    let leaf = |(_, it): (_, lookup::Leaf)| Leaf {
-        label: label(&it.name),
-        qualified: it.within(REPLICA_SCHEMA),
-    };
-    Ok(replicas.map(leaf).collect())
-}
-
-/// `7_3` for partition 3 of table 7, and `7_3_s2` for its subpartition 2.
-fn label(name: &str) -> Option<String> {
-    let (leaf, subpart) = LeafName::parse_any(name)?;
-    let label = format!("{}_{}", leaf.table, leaf.partition);
-    Some(subpart.map_or(label.clone(), |number| format!("{label}_s{number}")))
+    transaction::in_transaction(|| {
+        let has_ranges = ranges::of(table)?.is_some();
+        let names = replicas::relations_of(table)?.into_iter().map(syscache::relation_name);
+        let with_rows = names.filter(|name| LeafName::parse(name).is_some() != has_ranges);
+        let leaf = |name: String| {
+            Some(Leaf {
+                label: Some(LeafName::label(&name)?),
+                qualified: Qualified(REPLICA_SCHEMA, &name).to_string(),
+            })
+        };
+        Ok(with_rows.filter_map(leaf).collect())
+    })
 }
 
 /// The qualified and quoted name of a replicated table; `None` if the table is not replicated, or is gone.

@@ -15,17 +15,17 @@ use pgrx::prelude::*;
 use super::destination::key;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_by_name;
-use crate::catalog::{ActingAs, move_partition, queries, ranges};
+use crate::catalog::{ActingAs, move_partition, ranges};
 use crate::ddl::common::range_limits;
 use crate::ddl::enforce_without_validation;
 use crate::ha::replicas;
 use crate::node::identity::my_identity;
 use crate::node::log_client::confirmed_metadata;
 use crate::partitions::flip::Flip;
-use crate::partitions::lookup::{Leaf, leaves, lock_all, owner_of, role_name};
+use crate::partitions::lookup::{Leaf, leaves, lock_all, owner_of, role_name, with_subpartitions};
 use crate::partitions::row_triggers::RowTriggers;
 use crate::schema_change;
-use crate::transfer::{Bound, rename_array_type, rename_taken_indexes};
+use crate::transfer::{Bound, set_schema};
 
 /// Carries out a command. The DDL lock of this node is held.
 pub fn apply(command: &MoveCommand) -> Result<(), Report> {
@@ -119,15 +119,11 @@ fn forget(relocation: &Relocation) -> Result<(), Report> {
 }
 
 /// The tables that a cutover locks, in that order: the parents first, as every statement does; then the leaves, the
-/// only tables that other nodes' statements lock; then their subpartitions, above which a foreign key's action locks nothing.
+/// only tables that other nodes' statements lock; then their subpartitions.
 pub fn relations_of(relocation: &Relocation) -> Result<Vec<pg_sys::Oid>, Report> {
     let (parents, leaves): (Vec<_>, Vec<_>) =
         leaves(relocation)?.iter().map(|leaf| (leaf.parent, leaf.oid)).unzip();
-    let subpartitions = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = ANY ($1) ORDER BY 1)",
-        &[leaves.clone().into()],
-    )?;
-    Ok([parents, leaves, subpartitions.unwrap_or_default()].concat())
+    Ok([parents, with_subpartitions(leaves)?].concat())
 }
 
 fn cut_over(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Report> {
@@ -192,17 +188,14 @@ pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
         .detail("The table that was to replace the partition does not exist on this node."));
     };
     let bound = Bound::of(leaf)?;
-    let (copy, table) = (leaf.within(copies), leaf.within(LEAF_SCHEMA));
+    let table = leaf.within(LEAF_SCHEMA);
     end_index_builds(oid)?;
     let foreign = leaf.within(REMOTE_SCHEMA);
     Spi::run(&format!("DROP FOREIGN TABLE {foreign} {}", drop_behaviour(copies)))?;
     if find_by_name(copies, &leaf.finder()).is_some() {
         Spi::run(&format!("DROP INDEX {copies}.{}", leaf.finder()))?;
     }
-    rename_taken_indexes(oid)?;
-    // Replicas that release 0.2.0 made still have the name that PostgreSQL chose.
-    rename_array_type(leaf, copies)?;
-    Spi::run(&format!("ALTER TABLE {copy} SET SCHEMA {LEAF_SCHEMA}"))?;
+    set_schema(oid, LEAF_SCHEMA)?;
     // The sharded table's owner may have changed since the copy was made.
     let owner = role_name(owner_of(leaf.parent)?);
     Spi::run(&format!("ALTER TABLE {table} OWNER TO {owner}"))?;
@@ -214,7 +207,7 @@ pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
 fn end_index_builds(copy: pg_sys::Oid) -> Result<(), Report> {
     query::update(
         "SELECT pg_terminate_backend(pid) FROM pg_stat_progress_create_index
-         WHERE relid = $1 AND datname = current_database()",
-        &[copy.into()],
+         WHERE relid = ANY ($1) AND datname = current_database()",
+        &[with_subpartitions(vec![copy])?.into()],
     )
 }

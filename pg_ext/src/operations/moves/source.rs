@@ -19,8 +19,9 @@ use crate::ha::replicas::replica_nodes_of;
 use crate::partitions::lookup::{Leaf, leaves, leaves_of};
 use crate::settings;
 use crate::transfer::{
-    create_slot, drop_publication, drop_slot, ensure_replica_identity, has_generated,
-    has_publication, lock_leftovers, set_replica_identity, wait_for_running_transactions,
+    create_slot, drop_publication, drop_slot, ensure_replica_identity, has_full_identity,
+    has_generated, has_publication, lock_leftovers, set_replica_identity,
+    wait_for_running_transactions,
 };
 
 /// Reports how far the move has come on the source. First drops the publication of a restarted replica build, with its
@@ -181,12 +182,10 @@ pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
     drop_slot(&name)?;
     drop_publication(&name)?;
     for leaf in leaves_of(group, partition)? {
-        let sql = "SELECT relreplident = 'f' FROM pg_class WHERE oid = $1";
-        let is_full = query::get_one::<bool>(sql, &[leaf.oid.into()])?;
         // The streams of replicas need the same replica identity.
         let is_free = find_by_name(LEAF_SCHEMA, &leaf.name).is_some()
             && replica_nodes_of(&leaf.name)?.is_empty();
-        if is_full == Some(true) && is_free {
+        if is_free && has_full_identity(leaf.oid)? {
             set_replica_identity(leaf.oid, "DEFAULT")?;
         }
     }

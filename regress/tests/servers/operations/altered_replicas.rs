@@ -40,7 +40,7 @@ const MADE_ANEW: &[&str] = &[
 ];
 
 /// When each replica was made.
-fn made(all: &[&Session]) -> anyhow::Result<Vec<String>> {
+pub fn made(all: &[&Session]) -> anyhow::Result<Vec<String>> {
     let made = "SELECT array_agg(made ORDER BY group_id, pnum)::text FROM shardman.held_replica";
     all.iter().map(|session| session.value(made)).collect()
 }

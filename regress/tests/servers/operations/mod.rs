@@ -18,6 +18,7 @@ mod newcomers;
 mod old_servers;
 mod pins;
 pub mod promotion;
+mod ranged_replicas;
 mod removed_coordinators;
 mod replicas;
 mod schedule;
