@@ -1,7 +1,9 @@
 //! A client of one node. Blocking, for tests that read from top to bottom;
 //! every call is bounded, so that a hang is a failure with a name.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -27,6 +29,7 @@ pub struct Session {
     runtime: Runtime,
     client: Client,
     notifications: UnboundedReceiver<(String, String)>,
+    debug_messages: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Session {
@@ -34,6 +37,8 @@ impl Session {
     pub fn open(connstr: &str) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (heard, notifications) = unbounded_channel();
+        let debug_messages = Arc::<Mutex<BTreeSet<_>>>::default();
+        let collected = debug_messages.clone();
         let client = runtime.block_on(async {
             let attempt = tokio_postgres::connect(connstr, NoTls);
             let (client, mut connection) = tokio::time::timeout(CONNECT_BOUND, attempt)
@@ -42,14 +47,26 @@ impl Session {
                 .with_context(|| format!("could not connect to {connstr}"))?;
             tokio::spawn(async move {
                 while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
-                    if let AsyncMessage::Notification(it) = message {
-                        heard.send((it.channel().to_owned(), it.payload().to_owned())).ok();
+                    match message {
+                        AsyncMessage::Notification(it) => {
+                            heard.send((it.channel().to_owned(), it.payload().to_owned())).ok();
+                        }
+                        AsyncMessage::Notice(it) if it.severity() == "DEBUG" => {
+                            let mut all = collected.lock().unwrap_or_else(PoisonError::into_inner);
+                            all.insert(it.message().to_owned());
+                        }
+                        _ => {}
                     }
                 }
             });
             anyhow::Ok(client)
         })?;
-        Ok(Self { runtime, client, notifications })
+        Ok(Self { runtime, client, notifications, debug_messages })
+    }
+
+    /// The distinct messages of level DEBUG that have arrived since the last call.
+    pub fn take_debug_messages(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.debug_messages.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Runs statements; the server's error can be had with [`db_error`].

@@ -45,7 +45,10 @@ pub unsafe fn join_with_selects(query: *mut Query) {
         let mut conditions = Vec::new();
         for condition in conjuncts((*from).quals) {
             match joined(query, condition) {
-                Some(parts) => conditions.extend(parts),
+                Some(parts) => {
+                    pgrx::debug2!("rewrite: a correlated aggregate becomes a join");
+                    conditions.extend(parts);
+                }
                 None => conditions.push(condition),
             }
         }

@@ -34,6 +34,7 @@ pub unsafe fn return_once(outer: *mut Query, fragment: *mut Query) {
             && !counts_rows((*outer).havingQual)
             && !has_few_duplicates(fragment)
         {
+            pgrx::debug2!("rewrite: nodes remove duplicates");
             return_each_once(fragment);
         }
     }

@@ -44,6 +44,7 @@ pub unsafe fn join_with_lists(query: *mut Query) {
             } else if (*any).location == IMPLIED {
                 has_changed = true;
             } else if let Some(link) = as_rows(any) {
+                pgrx::debug2!("rewrite: a long list becomes a join");
                 has_changed = true;
                 (*query).hasSubLinks = true;
                 left.push(link);

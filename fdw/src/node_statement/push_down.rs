@@ -54,6 +54,7 @@ pub unsafe fn push_down(query: *mut Query) {
             for condition in cells::<Node>(conditions) {
                 let condition = compat::without_joins(query, condition);
                 if is_about(condition, index, (*entry).subquery) {
+                    pgrx::debug2!("rewrite: a condition is copied into a subquery");
                     add(entry, index, condition);
                 }
             }

@@ -75,12 +75,18 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<Rewritten, Error> {
         } else {
             match write(query) {
                 Ok(None) => {}
-                Ok(Some(write)) => return Ok(Rewritten::Write(write)),
+                Ok(Some(write)) => {
+                    pgrx::debug2!("rewrite: nodes write their partitions");
+                    return Ok(Rewritten::Write(write));
+                }
                 Err(error) => {
                     refusal = Some(refused(error)?);
                     match write_from(query) {
                         Ok(None) => {}
-                        Ok(Some(plan)) => return Ok(Rewritten::Planned(plan)),
+                        Ok(Some(plan)) => {
+                            pgrx::debug2!("rewrite: the source of a write is read first");
+                            return Ok(Rewritten::Planned(plan));
+                        }
                         Err(error) => drop(refused(error)?),
                     }
                 }
@@ -161,8 +167,16 @@ impl Inner {
         unsafe {
             let is_read = (*query).commandType == CmdType::CMD_SELECT && !self.wants_whole_rows;
             let joins = if is_read { read_apart(query) } else { Ok(false) };
-            match joins.and_then(|has_joins| Ok(ask_once(query)? || has_joins)) {
-                Ok(has_changed) => self.has_changed |= has_changed,
+            match joins.and_then(|has_joins| Ok((has_joins, ask_once(query)?))) {
+                Ok((has_joins, has_selects)) => {
+                    if has_joins {
+                        pgrx::debug2!("rewrite: the nullable side of a join is read apart");
+                    }
+                    if has_selects {
+                        pgrx::debug2!("rewrite: a sub-select is decorrelated");
+                    }
+                    self.has_changed |= has_joins || has_selects;
+                }
                 Err(error) => {
                     self.error = Some(error);
                     return;

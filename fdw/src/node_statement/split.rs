@@ -106,6 +106,7 @@ pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query
                 if let Some(flat) = flat
                     && let Ok(outer) = split_colocated(flat, place, None)
                 {
+                    pgrx::debug2!("rewrite: a subquery is flattened");
                     return Ok(outer);
                 }
                 let flat = flat.unwrap_or(query);
@@ -131,6 +132,10 @@ pub unsafe fn split(query: *mut Query, place: Place) -> Result<Option<*mut Query
                     && !is_cheaper(query, outer, &gathered.sources)
                 {
                     return Err(error);
+                }
+                match gathered.exchange {
+                    Some(_) => pgrx::debug2!("rewrite: nodes exchange rows"),
+                    None => pgrx::debug2!("rewrite: other tables are read first"),
                 }
                 Ok(outer.map(|outer| gathered.put_back(outer)))
             }
@@ -161,6 +166,7 @@ unsafe fn split_colocated(
         };
         if !(*query).rowMarks.is_null() {
             let Some(outer) = claim(query, &named.tables)? else { return refuse("it locks rows") };
+            pgrx::debug2!("rewrite: rows are claimed in order");
             return Ok(Some(outer));
         }
         for (at, level) in levels.iter() {
@@ -214,6 +220,7 @@ unsafe fn split_colocated(
         if (is_whole || is_plain) && !expands_sorted_rows {
             let whole = finish(send_whole(query, is_whole), &context);
             if whole.is_ok() || !is_plain && !is_grouped {
+                pgrx::debug2!("rewrite: nodes run the whole query");
                 return whole.map(Some);
             }
         }
@@ -225,8 +232,10 @@ unsafe fn split_colocated(
             && let Some(parts) = send_groups(query)
             && let Ok(outer) = finish(parts, &context)
         {
+            pgrx::debug2!("rewrite: nodes group their rows");
             return Ok(Some(outer));
         }
+        pgrx::debug2!("rewrite: nodes return their rows");
         finish(send_rows(query)?, &context).map(Some)
     }
 }

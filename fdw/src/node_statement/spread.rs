@@ -53,6 +53,7 @@ impl Spread {
             if !replace_list(sent.cast(), list as i32 + 1, open.cast()) {
                 return None;
             }
+            pgrx::debug2!("rewrite: a list of keys is sent value by value");
             values[list] = elements[0];
             values.extend(&elements[1..]);
             values.push(array.cast());

@@ -74,6 +74,7 @@ impl Named {
 
 /// Returns the refusal with which a check leaves the statement to another planner.
 pub fn refuse<T>(message: &'static str) -> Result<T, Error> {
+    pgrx::debug2!("declined: {message}");
     Err(Report::not_supported(message).into())
 }
 

@@ -5,11 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use regress::random::grammar::{Comparison, Findings};
+use anyhow::{Context, ensure};
+use regress::random::grammar::{Comparison, Coverage, Findings, OTHER_ROLE};
 use regress::random::{constraints, explore, explore_foreign};
-use regress::{Shape, TestCluster};
+use regress::{ORDINARY_ROLE, Session, Shape, TestCluster};
 
+use crate::privileges::administer;
 use crate::twins::cluster_and_plain;
 
 const STATEMENTS_PER_SEED: usize = 60;
@@ -20,6 +21,8 @@ const FIXED_BOUND: Duration = Duration::from_secs(60);
 const AT_LEAST: std::ops::Range<u64> = 1..11;
 /// For the long test; `SHARDMAN_RANDOM_SECONDS` says otherwise.
 const LONG_SECONDS: u64 = 3600;
+/// Statements of the grammar for each seed of the long test. Setting up a layout takes as long as many of them.
+const LONG_STATEMENTS: usize = 2000;
 
 fn number(name: &str) -> anyhow::Result<Option<u64>> {
     let Ok(text) = std::env::var(name) else { return Ok(None) };
@@ -85,42 +88,59 @@ fn more_generated_statements_mean_the_same_on_a_cluster() -> anyhow::Result<()> 
     })
 }
 
-/// Compares 100 statements of the grammar for each seed.
-fn compare_grammar(seeds: impl Iterator<Item = u64>) -> anyhow::Result<()> {
-    compare(seeds, |on, seed, findings| on.run(seed, 100, findings))
+/// Compares so many statements of the grammar for each seed, and prints what they have reached.
+fn compare_grammar(seeds: impl Iterator<Item = u64>, statements: usize) -> anyhow::Result<()> {
+    let (cluster, plain) = cluster_and_plain()?;
+    for (servers, managed) in [(&cluster, "IN ROLE global"), (&plain, "")] {
+        administer(servers, &format!("CREATE ROLE {OTHER_ROLE} {managed} ROLE {ORDINARY_ROLE}"))?;
+    }
+    let on = Comparison { nodes: sessions(&cluster)?, plain: plain.session(1)? };
+    on.prepare()?;
+    let mut coverage = Coverage::of_planners()?;
+    let compared =
+        compare(seeds, |seed, findings| on.run(seed, statements, findings, &mut coverage));
+    println!("{coverage}");
+    compared
 }
 
 /// Compares 12 transactions over tables with constraints and triggers for each seed.
 fn compare_constraints(seeds: impl Iterator<Item = u64>) -> anyhow::Result<()> {
-    compare(seeds, |on, seed, findings| constraints::compare(on, seed, 12, findings))
+    let (cluster, plain) = cluster_and_plain()?;
+    let on = Comparison { nodes: sessions(&cluster)?, plain: plain.session(1)? };
+    let rivals = sessions(&cluster)?;
+    compare(seeds, |seed, findings| constraints::compare(&on, &rivals, seed, 12, findings))
+}
+
+fn sessions(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
+    (1..=cluster.count()?).map(|node| cluster.session(node)).collect()
 }
 
 fn compare(
     mut seeds: impl Iterator<Item = u64>,
-    run: fn(&Comparison, u64, &mut Findings) -> anyhow::Result<()>,
+    mut run: impl FnMut(u64, &mut Findings) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (cluster, plain) = cluster_and_plain()?;
-    let nodes = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<_>>()?;
-    let comparison = Comparison { nodes, plain: plain.session(1)? };
     let mut findings = Findings::default();
-    let done = seeds.try_for_each(|seed| run(&comparison, seed, &mut findings));
+    let done = seeds.try_for_each(|seed| run(seed, &mut findings));
     println!("{findings}");
     done?;
-    assert!(findings.differences.is_empty(), "{} statements differ", findings.differences.len());
+    ensure!(findings.different == 0, "{} statements differ", findings.different);
     let unanswered = findings.invalid + findings.refused.values().sum::<usize>();
-    assert!(findings.agreed > 5 * unanswered, "too few statements were compared");
+    ensure!(findings.agreed > 5 * unanswered, "too few statements were compared");
     Ok(())
 }
 
 #[test]
 fn statements_of_the_grammar_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
-    compare_grammar(number("SHARDMAN_RANDOM_SEED")?.map_or(AT_LEAST, |seed| seed..seed + 1))
+    match number("SHARDMAN_RANDOM_SEED")? {
+        Some(seed) => compare_grammar(seed..seed + 1, LONG_STATEMENTS),
+        None => compare_grammar(AT_LEAST, 150),
+    }
 }
 
 #[test]
 #[ignore = "takes an hour: other seeds each time"]
 fn more_statements_of_the_grammar_mean_the_same_on_a_cluster() -> anyhow::Result<()> {
-    compare_grammar(new_seeds()?)
+    compare_grammar(new_seeds()?, LONG_STATEMENTS)
 }
 
 #[test]

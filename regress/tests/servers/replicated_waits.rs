@@ -134,3 +134,26 @@ fn truncate_removes_a_row_that_is_still_prepared_on_another_node() -> anyhow::Re
     assert_eq!(two.integer("SELECT count(*) FROM t")?, 0);
     Ok(())
 }
+
+#[test]
+fn a_generic_plan_releases_no_lock_that_it_lacks() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE r (id int PRIMARY KEY, k int) WITH (replicated); INSERT INTO r VALUES (1, 1)",
+    )?;
+    session.run("SET plan_cache_mode = force_generic_plan; PREPARE u (int) AS UPDATE r SET k = k WHERE k = $1")?;
+    for statement in [
+        "BEGIN",
+        "EXECUTE u (1)",
+        "COMMIT",
+        "BEGIN",
+        "PREPARE v (int) AS DELETE FROM r WHERE k = $1",
+        "EXECUTE v (1)",
+        "COMMIT",
+    ] {
+        session.run(statement)?;
+    }
+    assert_eq!(crate::one_node_data::warnings(&cluster, "you don't own a lock")?, 0);
+    Ok(())
+}

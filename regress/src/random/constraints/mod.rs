@@ -2,7 +2,9 @@
 //!
 //! After each statement the tables must be equal, and so must the calls of triggers, in any order. A second session on
 //! another node must see nothing of a transaction before its commit, and all of it afterwards.
+//! In `concurrent` it writes, too.
 
+mod concurrent;
 mod schema;
 mod statements;
 
@@ -12,17 +14,33 @@ use super::Prng;
 use super::grammar::{Comparison, Findings};
 use super::shrink::smallest;
 use crate::session::{Answer, Session, db_error};
+use concurrent::Ending;
 use schema::{CONTENTS, FUNCTIONS, TABLES};
 
+/// How often two sessions write at once, for each seed and ending.
+const RACES: usize = 5;
+
 /// Sets up the schema of a seed, and compares so many transactions on it. Only the last one is committed.
+/// `rivals` are further sessions on the nodes.
 pub fn compare(
     on: &Comparison,
+    rivals: &[Session],
     seed: u64,
     transactions: usize,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let prng = &mut Prng::new(seed);
-    let setup = set_up(on, prng).with_context(|| format!("could not set up seed {seed}"))?;
+    let (definitions, violations) = schema::draw(prng);
+    let setup = set_up(on, definitions).with_context(|| format!("could not set up seed {seed}"))?;
+    let race = |ending: Ending<'_>, prng: &mut Prng, findings: &mut Findings| {
+        let place = || format!("-- seed {seed}\n{setup}");
+        match concurrent::race(on, rivals, ending, prng).with_context(place)? {
+            Some(shown) => findings.report(&(place() + &shown)),
+            None => findings.agreed += 1,
+        }
+        anyhow::Ok(())
+    };
+    (0..RACES).try_for_each(|_| race(Ending::Rollback, prng, findings))?;
     for left in (0..transactions).rev() {
         let node = prng.below(on.nodes.len());
         let script = statements::transaction(prng);
@@ -36,16 +54,16 @@ pub fn compare(
         let (script, shown) =
             smallest(script, shown, shorter, |it| difference(on, node, it, false))?;
         let script = script.join(";\n");
-        findings.differences.push(format!(
+        findings.report(&format!(
             "-- seed {seed}, node {}\n{setup}-- statements\n{script};\n{shown}",
             node + 1
         ));
     }
-    Ok(())
+    (0..RACES).try_for_each(|_| race(Ending::Commit { violations: &violations }, prng, findings))
 }
 
 /// Returns the script that has created the tables on the cluster.
-fn set_up(on: &Comparison, prng: &mut Prng) -> anyhow::Result<String> {
+fn set_up(on: &Comparison, definitions: Vec<(String, String)>) -> anyhow::Result<String> {
     let clear = format!("DROP TABLE IF EXISTS {}, trail CASCADE; {FUNCTIONS}", TABLES.join(", "));
     for session in on.nodes.iter().chain([&on.plain]) {
         session.run("RESET ALL; SET statement_timeout = '60s'; SET jit = off")?;
@@ -54,7 +72,7 @@ fn set_up(on: &Comparison, prng: &mut Prng) -> anyhow::Result<String> {
     on.nodes[0]
         .run(&format!("SET shardman.broadcast_ddl = on; {clear}; RESET shardman.broadcast_ddl"))?;
     let mut script = String::new();
-    for (sql, options) in schema::draw(prng) {
+    for (sql, options) in definitions {
         on.plain.run(&sql)?;
         on.nodes[0].run(&format!("{sql}{options}"))?;
         script += &format!("{sql}{options};\n");

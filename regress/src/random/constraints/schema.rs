@@ -48,8 +48,10 @@ const SUBPARTITIONS: [&str; 2] = [
     ", partition_by = 'LIST (n)', partition_bounds = '{{1,1002},{default}}'",
 ];
 
-/// The statements that create and fill the tables, each with what follows it on a cluster.
-pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
+/// The statements that create and fill the tables, each with what follows it on a cluster, and queries for the rows
+/// that violate a key.
+pub fn draw(prng: &mut Prng) -> (Vec<(String, String)>, String) {
+    let mut violations = String::new();
     let mut all = vec![(
         "CREATE TABLE trail (what text)".to_owned(),
         " WITH (distributed_by = 'what', num_parts = 1)".to_owned(),
@@ -66,8 +68,17 @@ pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
             _ => "distributed_by = 'k', colocate_with = 'ca'",
         };
         let is_by_code = prng.one_in(4) && !has_ranges;
-        let reference =
-            (at > 0).then(|| foreign_key(TABLES[prng.below(at)], is_by_code, !has_ranges, prng));
+        let (own, theirs) = if is_by_code { ("up", "code") } else { ("k, up", "k, n") };
+        let reference = (at > 0).then(|| {
+   let referenced = TABLES[prng.below(at)];
+   violations += &format!("SELECT '{table}', {own} FROM {table} WHERE ({own}) IS NOT NULL EXCEPT SELECT '{table}', {theirs} FROM {referenced};");
+   format!(", FOREIGN KEY ({own}) REFERENCES {referenced} ({theirs}) {}", actions(!has_ranges, prng))
+ });
+        for key in [unique, "k, n"] {
+            violations += &format!(
+                "SELECT '{table}', {key} FROM {table} WHERE ({key}) IS NOT NULL GROUP BY {key} HAVING count(*) > 1;"
+            );
+        }
         // The last table is not referenced, so its key may be deferrable.
         let timing =
             if at == 3 { prng.pick(&["", "DEFERRABLE", "INITIALLY DEFERRED"]) } else { "" };
@@ -94,11 +105,11 @@ pub fn draw(prng: &mut Prng) -> Vec<(String, String)> {
         );
         all.extend(rest.into_iter().map(|sql| (sql, String::new())));
     }
-    all
+    (all, violations)
 }
 
-fn foreign_key(referenced: &str, is_by_code: bool, may_defer: bool, prng: &mut Prng) -> String {
-    let (own, theirs) = if is_by_code { ("up", "code") } else { ("k, up", "k, n") };
+/// The actions and the timing of a foreign key.
+fn actions(may_defer: bool, prng: &mut Prng) -> String {
     let on_update = prng.pick(&[
         "CASCADE",
         "CASCADE",
@@ -113,7 +124,5 @@ fn foreign_key(referenced: &str, is_by_code: bool, may_defer: bool, prng: &mut P
         prng.pick(&["CASCADE", "CASCADE", "NO ACTION", "RESTRICT", "SET NULL", "SET NULL (up)"]);
     let timing =
         if may_defer { prng.pick(&["", "", "DEFERRABLE", "INITIALLY DEFERRED"]) } else { "" };
-    format!(
-        ", FOREIGN KEY ({own}) REFERENCES {referenced} ({theirs}) ON UPDATE {on_update} ON DELETE {on_delete} {timing}"
-    )
+    format!("ON UPDATE {on_update} ON DELETE {on_delete} {timing}")
 }

@@ -11,7 +11,8 @@ pub fn transaction(prng: &mut Prng) -> Vec<String> {
     all
 }
 
-fn statement(prng: &mut Prng, step: usize) -> String {
+/// A statement whose new values are about `step` greater than the old ones.
+pub fn statement(prng: &mut Prng, step: usize) -> String {
     let table = TABLES[prng.below(6).saturating_sub(2)];
     let (rows, k, code) = (condition(prng), 1 + prng.below(9), 1 + prng.below(16));
     let returning = *prng.pick(&["", " RETURNING t.*"]);

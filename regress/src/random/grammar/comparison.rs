@@ -5,8 +5,11 @@ use std::fmt;
 
 use anyhow::Context;
 
+use super::coverage::Coverage;
 use super::expressions::PARAMETER_TYPES;
-use super::layout::{self, Definition, FUNCTIONS, TABLES, parameter_values, with_values};
+use super::layout::{
+    self, CLEAR, Definition, OBJECTS, OTHER_ROLE, TABLES, parameter_values, with_values,
+};
 use super::marked::{shrunk, unmarked};
 use super::queries::TOTAL_ORDER;
 use super::scope::{Draw, Scope};
@@ -21,8 +24,8 @@ const OWN_SWITCHES: &[&str] = &[
     "shardman.exchange = force",
 ];
 /// Tables without statistics make estimates so high that JIT would take most of the time.
-const ON_BOTH: &str =
-    "RESET ALL; SET statement_timeout = '20s'; SET jit = off; SET datestyle = 'SQL, DMY'";
+const ON_BOTH: &str = "RESET ROLE; RESET ALL; SET statement_timeout = '50s'; SET jit = off; \
+ SET datestyle = 'SQL, DMY'; SET search_path = public, tenant";
 
 /// What has come of the statements so far.
 #[derive(Default)]
@@ -33,17 +36,24 @@ pub struct Findings {
     pub invalid: usize,
     /// Statements that only the cluster refuses with 0A000, by message.
     pub refused: BTreeMap<String, usize>,
-    /// A script for each wrong answer and each other error.
-    pub differences: Vec<String>,
+    /// Wrong answers and other errors.
+    pub different: usize,
+}
+
+impl Findings {
+    /// Counts a difference, and prints its script at once, since a run may take hours.
+    pub fn report(&mut self, script: &str) {
+        println!("{script}\n");
+        self.different += 1;
+    }
 }
 
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.differences.iter().try_for_each(|script| writeln!(f, "{script}\n"))?;
         self.refused
             .iter()
             .try_for_each(|(message, count)| writeln!(f, "{count} refused: {message}"))?;
-        let (refused, different) = (self.refused.values().sum::<usize>(), self.differences.len());
+        let (refused, different) = (self.refused.values().sum::<usize>(), self.different);
         write!(
             f,
             "{} agreed, {} invalid, {refused} refused, {different} different",
@@ -68,7 +78,8 @@ struct Execution {
     /// A `plan_cache_mode`, if the statement is prepared.
     plan: Option<&'static str>,
     values: [String; 4],
-    writes: bool,
+    /// The tables that the statement may write.
+    written: Vec<&'static str>,
 }
 
 impl Execution {
@@ -83,20 +94,23 @@ impl Execution {
 
     /// Runs a statement, and rolls back what it has written.
     fn run(&self, session: &Session, marked: &str) -> anyhow::Result<Outcome> {
+        let writes = !self.written.is_empty();
         let answers = || {
             let mut answer = session.answer(&self.script(marked))?;
             if !unmarked(marked).ends_with(TOTAL_ORDER) {
                 answer.rows.sort();
             }
             let mut answers = vec![answer];
-            if self.writes {
-                let tables = TABLES.map(|name| format!("SELECT '{name}', * FROM {name}"));
+            if writes {
+                let tables = Vec::from_iter(
+                    self.written.iter().map(|name| format!("SELECT '{name}', * FROM {name}")),
+                );
                 answers.push(session.answer(&tables.join("; "))?);
                 answers[1].rows.sort();
             }
             anyhow::Ok(answers)
         };
-        if self.writes {
+        if writes {
             session.run("BEGIN")?;
         }
         let outcome = match answers() {
@@ -106,7 +120,7 @@ impl Execution {
                 None => return Err(error),
             },
         };
-        if self.writes {
+        if writes {
             session.run("ROLLBACK")?;
         }
         Ok(outcome)
@@ -122,8 +136,22 @@ pub struct Comparison {
 }
 
 impl Comparison {
+    /// Creates what all seeds of [`Self::run`] use. [`OTHER_ROLE`] must exist.
+    pub fn prepare(&self) -> anyhow::Result<()> {
+        let objects = format!("{OBJECTS}; GRANT USAGE ON SCHEMA tenant TO {OTHER_ROLE}");
+        self.plain.run(&objects)?;
+        self.nodes[0].run(&format!("SET shardman.broadcast_ddl = on; {objects}"))?;
+        self.nodes[0].run("SELECT shardman.distribute_schema('tenant')")
+    }
+
     /// Sets up the layout of a seed, and compares so many statements on it.
-    pub fn run(&self, seed: u64, statements: usize, findings: &mut Findings) -> anyhow::Result<()> {
+    pub fn run(
+        &self,
+        seed: u64,
+        statements: usize,
+        findings: &mut Findings,
+        coverage: &mut Coverage,
+    ) -> anyhow::Result<()> {
         let prng = &mut Prng::new(seed);
         let (scope, setup) =
             self.set_up(prng).with_context(|| format!("could not set up seed {seed}"))?;
@@ -137,11 +165,22 @@ impl Comparison {
                 Some("force_generic_plan"),
                 Some("force_custom_plan"),
             ]);
-            let how = Execution { plan, values: parameter_values(prng), writes: prng.one_in(4) };
+            let (values, writes, is_rare) =
+                (parameter_values(prng), prng.one_in(4), prng.one_in(12));
             let (table, budget) = (*prng.pick(&tables), prng.below(7));
             let mut draw = Draw::new(prng, budget);
+            draw.may_lock = !writes;
             let fields = draw.fields();
-            let marked = if how.writes {
+            let is_known = !is_rare && TABLES.contains(&table.name.as_str());
+            let is_written = |name: &&str| writes && (!is_known || *name == table.name);
+            let how = Execution {
+                plan,
+                values,
+                written: TABLES.into_iter().chain(["odd"]).filter(is_written).collect(),
+            };
+            let marked = if is_rare {
+                draw.rare_statement(writes, &scope)
+            } else if writes {
                 draw.write(&table.name, &scope)
             } else {
                 draw.query(&fields, &scope)
@@ -158,27 +197,24 @@ impl Comparison {
                         _ => Ok(None),
                     };
                     let (marked, shown) = smallest(marked, shown, |it| shrunk(it), still_differs)?;
-                    findings.differences.push(format!(
+                    findings.report(&format!(
                         "{}-- statement\n{};\n{shown}",
                         place(),
                         how.script(&marked)
                     ));
                 }
             }
+            coverage.count(&self.nodes[node].take_debug_messages());
         }
         Ok(())
     }
 
     /// Returns what statements can read, and a script that creates it on a cluster.
     fn set_up(&self, prng: &mut Prng) -> anyhow::Result<(Scope, String)> {
-        let clear = format!(
-            "DROP VIEW IF EXISTS v1, v2; DROP TABLE IF EXISTS {} CASCADE; {FUNCTIONS}",
-            TABLES.join(", ")
-        );
         let (mut scope, mut script) = (Scope::default(), String::new());
-        self.plain.run(&format!("{ON_BOTH}; {clear}"))?;
-        self.nodes[0].run("RESET ALL; SET shardman.broadcast_ddl = on")?;
-        self.nodes[0].run(&clear)?;
+        self.plain.run(&format!("{ON_BOTH}; {CLEAR}"))?;
+        self.nodes[0].run(&format!("{ON_BOTH}; SET shardman.broadcast_ddl = on"))?;
+        self.nodes[0].run(CLEAR)?;
         let mut define = |definition: Definition, scope: &mut Scope| {
             let sql = definition.sql + &definition.options;
             script += &format!("{sql};\n");
@@ -195,10 +231,14 @@ impl Comparison {
                 created => created.and_then(|()| define(view, &mut scope))?,
             }
         }
+        let role = format!("SET ROLE {}", if prng.one_in(3) { OTHER_ROLE } else { "NONE" });
+        self.plain.run(&role)?;
         let switches = SWITCHES.iter().chain(OWN_SWITCHES).filter(|_| prng.one_in(6));
-        let settings =
-            switches.fold(ON_BOTH.to_owned(), |all, switch| format!("{all}; SET {switch}"));
-        self.nodes.iter().try_for_each(|node| node.run(&settings))?;
+        let settings = switches
+            .fold(format!("{ON_BOTH}; {role}"), |all, switch| format!("{all}; SET {switch}"));
+        self.nodes.iter().try_for_each(|node| {
+            node.run(&format!("{settings}; SET client_min_messages = debug2"))
+        })?;
         Ok((scope, format!("{script}{settings};\n")))
     }
 

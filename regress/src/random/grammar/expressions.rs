@@ -18,8 +18,8 @@ fn operations(kind: Kind) -> &'static [&'static str] {
         Kind::Integer => &[
             "{i} {+|-} {i}",
             "{i} {%|/} {2|3}",
-            "{abs|-|inlined|opaque}({i})",
-            "{i}::{int|bigint}",
+            "{abs|-|inlined|opaque|abs|-|inlined|opaque|volatile}({i})",
+            "{i}::{int|bigint|int|bigint|whole}",
             "length({t})",
             "{b}::int",
             "{d} - {d}",

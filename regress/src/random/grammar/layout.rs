@@ -8,15 +8,39 @@ use crate::random::Prng;
 /// The tables of every layout.
 pub const TABLES: [&str; 4] = ["t1", "t2", "t3", "t4"];
 
-/// Functions that expressions call: one that the planner inlines, and one that it cannot see into.
-pub const FUNCTIONS: &str = "
-    CREATE OR REPLACE FUNCTION inlined(x bigint) RETURNS bigint LANGUAGE sql IMMUTABLE RETURN x + 1;
-    CREATE OR REPLACE FUNCTION opaque(x bigint) RETURNS bigint LANGUAGE plpgsql STABLE
-        AS 'BEGIN RETURN coalesce(x, 2); END'";
+/// A role that owns nothing. The role of the sessions is a member of it.
+pub const OTHER_ROLE: &str = "guest";
 
+/// What all layouts use. Of the functions the planner inlines one, and cannot see into the others.
+pub const OBJECTS: &str = "
+    CREATE EXTENSION citext; CREATE TYPE level AS ENUM ('low', 'high'); CREATE DOMAIN whole AS bigint;
+    CREATE FUNCTION inlined(x bigint) RETURNS bigint LANGUAGE sql IMMUTABLE RETURN x + 1;
+    CREATE FUNCTION opaque(x bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS 'BEGIN RETURN coalesce(x, 2); END';
+    CREATE FUNCTION volatile(x bigint) RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT x FROM pg_am LIMIT 1); END';
+    CREATE FUNCTION relayed(x bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS 'BEGIN RETURN volatile(x); END';
+    CREATE FUNCTION negate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n := -NEW.n; RETURN NEW; END';
+    CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM pg_am; RETURN coalesce(NEW, OLD); END';
+    CREATE SCHEMA tenant";
+
+/// Drops what a layout has created.
+pub const CLEAR: &str =
+    "DROP VIEW IF EXISTS v1, v2; DROP TABLE IF EXISTS t1, t2, t3, t4, odd CASCADE";
+
+const TRIGGERS: [(&str, &str); 5] = [
+    ("BEFORE INSERT OR UPDATE", "FOR EACH ROW EXECUTE FUNCTION negate()"),
+    ("BEFORE INSERT OR UPDATE OR DELETE", "FOR EACH ROW EXECUTE FUNCTION look()"),
+    ("AFTER INSERT OR UPDATE OR DELETE", "FOR EACH ROW EXECUTE FUNCTION look()"),
+    ("AFTER INSERT OR UPDATE OR DELETE", "EXECUTE FUNCTION look()"),
+    ("AFTER {INSERT|UPDATE}", "REFERENCING NEW TABLE AS seen EXECUTE FUNCTION look()"),
+];
+
+/// Stands for the options of a table in the distributed schema `tenant`, which has none.
+const IN_SCHEMA: &str = "";
 const COLOCATED: &str = "distributed_by = 'k', colocate_with = 't1'";
 const DISTRIBUTIONS: &[&str] = &[
     COLOCATED,
+    IN_SCHEMA,
+    IN_SCHEMA,
     "replicated",
     "replicated",
     "replicated",
@@ -27,6 +51,7 @@ const DISTRIBUTIONS: &[&str] = &[
     "distributed_by = 'k, a', num_parts = 4",
     "distributed_by = 'lower(s)', num_parts = 3",
     "distributed_by = 'k', colocate_with = 't1', partition_by = 'id', partition_bounds = '{{minvalue,5},{5,maxvalue}}'",
+    "distributed_by = 'k', num_parts = 3, partition_by = 'LIST (id)', partition_bounds = '{{1,2,101},{default}}'",
 ];
 
 /// The values of a row after its id.
@@ -91,13 +116,17 @@ pub fn tables(prng: &mut Prng) -> Vec<Definition> {
             true => "{|, UNIQUE (id, k)}",
             false => "{|, PRIMARY KEY (id)|, UNIQUE (id, k)|, UNIQUE (id, k)}",
         };
+        let (schema, with) = match options == IN_SCHEMA {
+            true => ("tenant.", String::new()),
+            false => ("", format!(" WITH ({options})")),
+        };
         let form = format!(
-            "CREATE TABLE {name} (id int NOT NULL, gone int, k {key_type}, a {{int|smallint}} DEFAULT 3, \
+            "CREATE TABLE {schema}{name} (id int NOT NULL, gone int, k {key_type}, a {{int|smallint}} DEFAULT 3, \
              s {{text|varchar}}, n numeric(12, 2), d date, f bool{keys})"
         );
         let create =
             Definition::of_relation(draw.expand(&form, KEY, &Scope::default()), name, true);
-        definitions.push(Definition { options: format!(" WITH ({options})"), ..create });
+        definitions.push(Definition { options: with, ..create });
         let mut forms = vec![format!("ALTER TABLE {name} DROP gone")];
         if !draw.prng.one_in(12) {
             let rows: Vec<_> =
@@ -109,11 +138,29 @@ pub fn tables(prng: &mut Prng) -> Vec<Definition> {
             format!("ANALYZE {name}"),
         ];
         forms.extend(extras.into_iter().filter(|_| draw.prng.one_in(2)));
+        if draw.prng.one_in(4) {
+            let (events, rest) = draw.prng.pick(&TRIGGERS);
+            forms.push(format!("CREATE TRIGGER fired {events} ON {name} {rest}"));
+        }
         definitions.extend(
             forms.iter().map(|form| Definition::of(draw.expand(form, KEY, &Scope::default()))),
         );
     }
+    definitions.extend(for_rare_statements(&colocated_type));
     definitions
+}
+
+fn for_rare_statements(key_type: &str) -> [Definition; 2] {
+    let odd = Definition::of(format!(
+        "CREATE TABLE odd (k {key_type}, c1 int, word citext, tags int[], drawn int DEFAULT floor(random()), \
+         twice int GENERATED ALWAYS AS (c1 * 2) STORED, CONSTRAINT odd_key UNIQUE (k, c1))"
+    ));
+    let rest = "INSERT INTO odd VALUES (1, 1, 'a'), (1, 2, 'A'), (2, 3, 'a'), (3, 4, 'b');
+        CREATE VIEW ruled AS SELECT id, k FROM t1;
+        CREATE RULE put AS ON INSERT TO ruled DO INSTEAD INSERT INTO odd VALUES (NEW.k, NEW.id + 10);
+        CREATE RULE copy AS ON UPDATE TO ruled DO INSTEAD INSERT INTO odd SELECT k, id + 10 FROM t2 WHERE (id, k) = (OLD.id, OLD.k);
+        CREATE RULE take AS ON DELETE TO ruled DO INSTEAD DELETE FROM odd WHERE k = OLD.k";
+    [Definition { options: format!(" WITH ({COLOCATED})"), ..odd }, Definition::of(rest.to_owned())]
 }
 
 /// Views, a policy and renamed columns for the tables of `scope`. PostgreSQL may reject some of them.
@@ -141,9 +188,10 @@ pub fn views_and_policies(prng: &mut Prng, scope: &Scope) -> Vec<Definition> {
         let mut rows = scope.over(&columns_of(table, &FIELDS));
         rows.relations.retain(|it| it.name != table);
         let condition = Draw::new(prng, 1).condition((&[], &[]), &rows);
+        let forced = if prng.one_in(4) { "NO FORCE" } else { "FORCE" };
         definitions.push(Definition::of(format!(
             "CREATE POLICY visible ON {table} USING (id % 3 = 0 OR id >= 100 OR {condition}); \
-             ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+             ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, {forced} ROW LEVEL SECURITY"
         )));
     }
     // Stored queries keep the former names. Two columns swap theirs, so that a mistake gives a wrong answer.
@@ -152,6 +200,9 @@ pub fn views_and_policies(prng: &mut Prng, scope: &Scope) -> Vec<Definition> {
             .map(|it| format!("ALTER {relation} RENAME {it}"));
         definitions.push(Definition::of(steps.join("; ")));
     }
+    definitions.push(Definition::of(format!(
+        "GRANT ALL ON ALL TABLES IN SCHEMA public, tenant TO {OTHER_ROLE}"
+    )));
     definitions.iter_mut().for_each(|it| it.sql = with_values(&unmarked(&it.sql), &values));
     definitions
 }

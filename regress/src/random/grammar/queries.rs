@@ -35,8 +35,8 @@ impl Draw<'_> {
             return format!("SELECT {outputs}{from} ORDER BY {order} LIMIT 1");
         }
         let outputs = self.outputs(fields, &Scope { aggregated: Some(rows.own), ..scope.clone() });
-        let is_aggregated =
-            ["count(", "sum(", "min(", "max("].iter().any(|it| outputs.contains(it));
+        let is_aggregated = !outputs.contains("SELECT")
+            && ["count(", "sum(", "min(", "max("].iter().any(|it| outputs.contains(it));
         format!("SELECT {outputs}{from}{}", if is_aggregated { "" } else { " GROUP BY ()" })
     }
 
@@ -139,7 +139,11 @@ impl Draw<'_> {
                     "SELECT {distinct}{outputs}{clauses} ORDER BY {key}, {order}{limit}{TOTAL_ORDER}"
                 )
             }
-            3 if rows.row_key.is_some() && rows.aggregated.is_none() && !rows.allows_windows => {
+            3 if self.may_lock
+                && rows.row_key.is_some()
+                && rows.aggregated.is_none()
+                && !rows.allows_windows =>
+            {
                 let lock = self.expand(
                     " FOR {UPDATE|NO KEY UPDATE|SHARE|KEY SHARE}{|| NOWAIT| SKIP LOCKED}",
                     KEY,

@@ -130,12 +130,14 @@ pub struct Draw<'a> {
     budget: usize,
     /// A clause or operand is more than its simplest form in about one of so many cases.
     pub rarity: usize,
+    /// Whether queries may lock rows. They then skip those that their statement has written so far.
+    pub may_lock: bool,
     last_number: usize,
 }
 
 impl<'a> Draw<'a> {
     pub fn new(prng: &'a mut Prng, budget: usize) -> Self {
-        Draw { rarity: 3 + prng.below(6), prng, budget, last_number: 0 }
+        Draw { rarity: 3 + prng.below(6), prng, budget, may_lock: false, last_number: 0 }
     }
 
     /// Whether to nest further: in one of `n` cases, while the budget lasts.

@@ -1,5 +1,6 @@
 //! Draws the items of FROM.
 
+use super::layout::TABLES;
 use super::marked::Part;
 use super::scope::{Column, Draw, Field, KEY, Relation, Scope, columns_of, names_of};
 
@@ -49,8 +50,14 @@ impl Draw<'_> {
     pub fn relation(&mut self, relation: &Relation) -> Source {
         let alias = self.alias();
         let only = if self.prng.one_in(30) { "ONLY " } else { "" };
-        let source =
-            Source::named(format!("{only}{} AS {alias}", relation.name), &alias, &relation.fields);
+        let sample = match TABLES.contains(&relation.name.as_str()) && self.prng.one_in(150) {
+ true => self.expand(" TABLESAMPLE {BERNOULLI|SYSTEM} ({100|100|100|0}){| REPEATABLE (1)| REPEATABLE ($2)}", KEY, &Scope::default()),
+ false => String::new() };
+        let source = Source::named(
+            format!("{only}{} AS {alias}{sample}", relation.name),
+            &alias,
+            &relation.fields,
+        );
         Source { row_key: relation.is_table.then(|| format!("{alias}.id")), ..source }
     }
 
