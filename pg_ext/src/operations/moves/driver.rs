@@ -286,8 +286,9 @@ impl<'a> Driver<'a> {
         let relocation = self.relocation;
         let since: Lsn = answer(&mut self.source, &MoveWork::Hold { relocation, timeout_ms })?;
         self.changes().drain()?;
-        self.at_destination(&MoveWork::Adopt { relocation, since })?;
         self.at_source(&MoveWork::AddToStream { relocation, name })?;
+        // This comes last because the source's rollback does not undo it, and a retry needs the copies.
+        self.at_destination(&MoveWork::Adopt { relocation, since })?;
         self.source.ask("COMMIT").map(drop)
     }
 

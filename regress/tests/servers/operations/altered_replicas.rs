@@ -1,7 +1,7 @@
 //! Replicas change with their tables, and are rebuilt where they cannot.
 
 use anyhow::{Context, ensure};
-use regress::{Moment, Session, TestCluster, eventually, key_on_node};
+use regress::{Failpoint, Moment, Session, TestCluster, eventually, jobs, key_on_node};
 
 use super::bank::{BOUND, amid_transfers, bank};
 use super::lost_disk::{LostDisk, are_equal, have_replicas, keep_replicas};
@@ -171,6 +171,40 @@ fn a_replica_is_kept_if_its_cache_entry_is_rebuilt_while_its_indexes_are_opened(
     are_equal(&all)?;
     ensure!(made(&all)? == before, "replicas were rebuilt");
     Ok(())
+}
+
+#[test]
+fn a_replica_is_made_although_its_first_cutover_times_out() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (source, holder) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    source.run(
+        "CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4);
+         INSERT INTO t SELECT generate_series(1, 20)",
+    )?;
+    let create_replica = |offset: u32| {
+        source.integer(&format!(
+            "SELECT shardman.create_replica(part_name, 2)
+             FROM (SELECT part_name FROM shardman.parts WHERE node_id = 1 ORDER BY 1 OFFSET {offset} LIMIT 1) AS p"
+        ))
+    };
+    // The first replica opens the stream, to which the cutover of the second adds its partition.
+    jobs::succeeded(&cluster, create_replica(0)?)?;
+    let failpoint = Failpoint::arm(&cluster, "move-CatchUp")?;
+    let job = create_replica(1)?;
+    let paused = failpoint.reached()?;
+    let blocker = cluster.superuser(1)?;
+    blocker.run("BEGIN; LOCK TABLE pg_catalog.pg_publication_rel IN SHARE MODE")?;
+    drop(paused);
+    eventually("the cutover is retried", BOUND, || {
+        let logs = [1, 2]
+            .map(|node| std::fs::read_to_string(cluster.dir().join(format!("node{node}.log"))));
+        let logs = logs.into_iter().collect::<Result<String, _>>()?;
+        Ok(logs.contains("the cutover of a move is retried").then_some(()))
+    })?;
+    blocker.run("COMMIT")?;
+    jobs::succeeded(&cluster, job)?;
+    source.run("DELETE FROM t WHERE id % 2 = 0")?;
+    are_equal(&[&source, &holder])
 }
 
 #[test]
