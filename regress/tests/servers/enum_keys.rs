@@ -41,7 +41,12 @@ fn rows_are_placed_by_the_labels_of_an_enum() -> anyhow::Result<()> {
     let differing =
         "SELECT count(*) FROM t WHERE shardman.hash_label(k, 7) <> hashtextextended(k::text, 7)";
     assert_eq!(session.integer(differing)?, 0);
-    are_unsupported(&twins.nodes[1], &["ALTER TYPE letter RENAME VALUE 'b' TO 'z'"])?;
+    let rename = "ALTER TYPE letter RENAME VALUE 'b' TO 'z'";
+    are_unsupported(&twins.nodes[1], &[rename])?;
+    are_unsupported(
+        &cluster.superuser(2)?,
+        &[&format!("SET shardman.sync_schema = off; {rename}")],
+    )?;
     session.run("ALTER TABLE t SET (num_parts = 3)")?;
     cluster.dev(&["add"])?;
     assert_eq!(cluster.session(4)?.integer("SELECT n FROM t WHERE k = 'ç'")?, 5);

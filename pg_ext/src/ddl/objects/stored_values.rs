@@ -115,7 +115,6 @@ impl TypeChange {
     /// Prepares all tables for the change. The transaction holds the DDL lock.
     pub fn prepare(&self) -> Result<(), Report> {
         self.refuse_while_copied()?;
-        self.refuse_renaming_in_key()?;
         settle(&self.tables.iter().map(|(rel, _)| *rel).collect::<Vec<_>>())?;
         let statements = self.for_bounds()?;
         if statements.is_empty() { Ok(()) } else { note_everywhere("bounds of ranges", statements) }
@@ -154,12 +153,12 @@ impl TypeChange {
     /// A table that the change would harm without [`TypeChange::prepare`].
     pub(super) fn table_to_prepare(&self) -> Result<Option<pg_sys::Oid>, Report> {
         self.refuse_while_copied()?;
-        self.refuse_renaming_in_key()?;
         let (lagging, has_bounds) = (with_log_or_replicas()?, !self.for_bounds()?.is_empty());
         Ok(self.tables.iter().map(|(rel, _)| *rel).find(|rel| has_bounds || lagging.contains(rel)))
     }
 
-    fn refuse_renaming_in_key(&self) -> Result<(), Report> {
+    /// Refuses to rename a value of an enum whose labels place rows, whichever nodes the statement would reach.
+    pub fn refuse_renaming_in_key(&self) -> Result<(), Report> {
         let registry = registry()?;
         let tables = self.tables.iter().filter(|_| matches!(self.bounds, Bounds::Renamed { .. }));
         for table in tables.filter_map(|(rel, _)| registry.table_of(*rel)) {

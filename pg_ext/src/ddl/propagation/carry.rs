@@ -110,6 +110,9 @@ pub unsafe fn before(
         let statement = (*pstmt).utilityStmt;
         let is_part = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_SUBCOMMAND;
         schema_elements::check(statement, is_part)?;
+        if (*statement).type_ == pg_sys::NodeTag::T_AlterEnumStmt {
+            TypeChange::of(statement)?.map_or(Ok(()), |change| change.refuse_renaming_in_key())?;
+        }
         if is_part || pg_sys::creating_extension {
             return Ok(Step::Pass);
         }
