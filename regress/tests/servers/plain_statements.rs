@@ -27,6 +27,25 @@ fn definitions_may_qualify_a_column_or_collate_the_key() -> anyhow::Result<()> {
 }
 
 #[test]
+fn an_invalid_bound_of_a_range_gets_the_error_of_postgresql() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE r (k int, n int) PARTITION BY RANGE (n) WITH (distributed_by = 'k', num_parts = 2);
+         CREATE TABLE l (k int, n int) PARTITION BY LIST (n) WITH (distributed_by = 'k', num_parts = 2)",
+    )?;
+    are_refused(
+        &session,
+        &[
+            ("CREATE TABLE p PARTITION OF r FOR VALUES FROM (NULL) TO (9)", "42P17"),
+            ("CREATE TABLE p PARTITION OF r FOR VALUES FROM (1, 1) TO (9, 9)", "42P16"),
+            ("CREATE TABLE p PARTITION OF r FOR VALUES IN (1)", "42P16"),
+            ("CREATE TABLE p PARTITION OF l FOR VALUES FROM (1) TO (9)", "42P16"),
+        ],
+    )
+}
+
+#[test]
 fn copy_accepts_freeze() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     allow_programs(&cluster)?;

@@ -3,12 +3,12 @@
 //! PostgreSQL analyses such an expression again for each partition, where that name is unknown. So it is left out.
 #![allow(unsafe_code)]
 
-use std::ffi::c_void;
-
 use pg::lists::cells;
 use pg::strings::text_of;
-use pgrx::pg_sys::{self, AlterTableStmt, ColumnRef, Constraint, Node, NodeTag};
-use pgrx::{is_a, pg_guard};
+use pgrx::is_a;
+use pgrx::pg_sys::{self, AlterTableStmt, ColumnRef, Constraint, NodeTag};
+
+use crate::ddl::common::parse_tree::column_references;
 
 /// The references of the form `table.column`.
 ///
@@ -27,7 +27,7 @@ pub unsafe fn find(statement: *mut AlterTableStmt) -> Vec<*mut ColumnRef> {
                 _ => continue,
             };
             for constraint in constraints {
-                collect((*constraint).raw_expr, (&raw mut found).cast());
+                found.extend(column_references((*constraint).raw_expr));
             }
         }
         found.retain(|reference| {
@@ -53,17 +53,5 @@ pub unsafe fn unqualify(statement: *mut AlterTableStmt) {
         find(statement)
             .into_iter()
             .for_each(|it| (*it).fields = pg_sys::list_delete_first((*it).fields))
-    }
-}
-
-/// Adds the column references of a raw expression to the vector that `found` points to.
-#[pg_guard]
-unsafe extern "C-unwind" fn collect(node: *mut Node, found: *mut c_void) -> bool {
-    // SAFETY: `find` passes its vector, and the walker accepts null.
-    unsafe {
-        if is_a(node, NodeTag::T_ColumnRef) {
-            (*found.cast::<Vec<*mut ColumnRef>>()).push(node.cast());
-        }
-        pg_sys::raw_expression_tree_walker(node, Some(collect), found)
     }
 }

@@ -1,6 +1,6 @@
 //! Reads and builds parts of the parse trees of utility statements.
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, c_void};
 use std::ptr::null_mut;
 
 use pg::lists::cells;
@@ -19,6 +19,28 @@ use crate::schema_change::lock_ddl;
 pub unsafe fn strings_of(list: *mut pg_sys::List) -> Vec<String> {
     // SAFETY: each String node holds a C string.
     unsafe { cells::<pg_sys::String>(list).map(|it| text_of((*it).sval)).collect() }
+}
+
+/// The column references of an expression that has not been analysed.
+///
+/// # Safety
+/// `expression` is null or valid, as the grammar makes it.
+#[allow(unsafe_code)]
+pub unsafe fn column_references(expression: *mut Node) -> Vec<*mut pg_sys::ColumnRef> {
+    #[pg_guard]
+    unsafe extern "C-unwind" fn collect(node: *mut Node, found: *mut c_void) -> bool {
+        // SAFETY: `found` is the vector below, and the walker accepts null.
+        unsafe {
+            if pgrx::is_a(node, pg_sys::NodeTag::T_ColumnRef) {
+                (*found.cast::<Vec<*mut pg_sys::ColumnRef>>()).push(node.cast());
+            }
+            pg_sys::raw_expression_tree_walker(node, Some(collect), found)
+        }
+    }
+    let mut found = Vec::new();
+    // SAFETY: the vector outlives the walk.
+    unsafe { collect(expression, (&raw mut found).cast()) };
+    found
 }
 
 /// The existing relations that a DROP names.

@@ -1,7 +1,8 @@
 //! `CREATE INDEX` on a sharded table.
 
 use cluster::ddl::{NodeCommand, TableLock};
-use pg::relation::relation_of;
+use pg::lists::cells;
+use pg::relation::{printed_name, relation_of};
 use pg::rows::Required;
 use pg::{Report, syscache, transaction};
 use pgrx::prelude::*;
@@ -12,6 +13,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::find_relation;
 use crate::catalog::{self, ActingAs, registry};
 use crate::ddl::common::in_use::check_table_not_moving;
+use crate::ddl::common::parse_tree::{column_references, strings_of};
 use crate::ddl::common::partition_guard::{direct_change_error, is_off_limits};
 use crate::ddl::common::step::{Finish, Step};
 use crate::ddl::common::unique_keys::check_unique_index;
@@ -47,7 +49,10 @@ pub unsafe fn before(
     }
     if let Some(table) = registry.table_of(parent) {
         // SAFETY: `statement` is a valid IndexStmt.
-        unsafe { check_unique_index(statement, &key_columns(table)?) }?;
+        unsafe {
+            check_unique_index(statement, &key_columns(table)?)?;
+            refuse_whole_row(&*statement, parent)?;
+        }
     }
     if is_concurrent {
         // SAFETY: `statement` is a valid IndexStmt.
@@ -98,6 +103,36 @@ pub unsafe fn before(
         send::send_to_all(&NodeCommand::CreateIndex { schema, table, is_unique, statement })?;
         if replicas_follow { replicas::align_everywhere(parent) } else { Ok(()) }
     })))
+}
+
+/// Refuses an index that reads the whole row, for which PostgreSQL has only an internal error on a partitioned table.
+///
+/// SAFETY: `statement` is valid, as the grammar makes it.
+#[allow(unsafe_code)]
+unsafe fn refuse_whole_row(
+    statement: &pg_sys::IndexStmt,
+    parent: pg_sys::Oid,
+) -> Result<(), Report> {
+    let table = syscache::relation_name(parent);
+    // SAFETY: the keys are IndexElem nodes, and each field of a reference is a string or a star.
+    let reads_whole_row = unsafe {
+        let is_whole_row = |reference: *mut pg_sys::ColumnRef| {
+            let fields = (*reference).fields;
+            cells(fields).any(|it| pgrx::is_a(it, pg_sys::NodeTag::T_A_Star))
+                || strings_of(fields) == [table.as_str()]
+                    && syscache::column_number(parent, &table) == 0
+        };
+        let keys = cells::<pg_sys::IndexElem>(statement.indexParams).map(|key| (*key).expr);
+        keys.chain([statement.whereClause]).flat_map(|it| column_references(it)).any(is_whole_row)
+    };
+    if !reads_whole_row {
+        return Ok(());
+    }
+    Err(Report::not_supported(format!(
+        "an index of sharded table {} cannot read the whole row",
+        printed_name(parent)
+    ))
+    .hint("Name the columns that the index needs."))
 }
 
 /// Applies a CREATE INDEX that another node has forwarded.

@@ -237,14 +237,17 @@ unsafe fn bound_of(
             let values = cells((*bound).listdatums).map(|it| evaluated(rel, &level.column, it));
             let values = values.collect::<Result<Vec<_>, _>>()?;
             return if values.is_empty() {
-                Err(only_bounds())
+                Err(invalid_bound("list", "FOR VALUES IN (…)"))
             } else {
                 Ok(SubpartBound::List(values))
             };
         }
         let one = |list, open| match cells::<Node>(list).collect::<Vec<_>>()[..] {
             [value] => value_of(rel, value, open),
-            _ => Err(only_bounds()),
+            _ => Err(invalid_bound(
+                "range",
+                "FOR VALUES FROM (…) TO (…) with one value in each list",
+            )),
         };
         Ok(SubpartBound::Range(Range {
             lower: one((*bound).lowerdatums, "minvalue")?,
@@ -266,13 +269,28 @@ unsafe fn value_of(rel: Oid, value: *mut Node, open: &str) -> Result<Option<Stri
             return Ok(None);
         }
         let column = ranges::range_column(rel)?.ok_or_else(|| change::has_no_ranges(rel))?;
-        evaluated(rel, &column, value)?.map(Some).ok_or_else(only_bounds)
+        evaluated(rel, &column, value)?.map(Some).ok_or_else(|| {
+            Report::new(
+                PgSqlErrorCode::ERRCODE_INVALID_OBJECT_DEFINITION,
+                "cannot specify NULL in range bound",
+            )
+            .hint("Write MINVALUE or MAXVALUE for an open end.")
+        })
     }
+}
+
+/// The error for a bound that is not of the table's `kind`, which has this `form`.
+fn invalid_bound(kind: &str, form: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_INVALID_TABLE_DEFINITION,
+        format!("invalid bound specification for a {kind} partition"),
+    )
+    .hint(format!("Write {form}, or DEFAULT."))
 }
 
 fn only_bounds() -> Report {
     Report::not_supported(
         "a partition of a sharded table has its range or list, and all else from the table",
     )
-    .hint("Write PARTITION OF table FOR VALUES FROM (…) TO (…), FOR VALUES IN (…) or DEFAULT, as the table is partitioned, in the table's schema.")
+    .hint("Write PARTITION OF table with its bound alone, in the table's schema.")
 }

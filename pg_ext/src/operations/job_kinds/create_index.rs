@@ -215,7 +215,8 @@ impl CreateIndex {
                 PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
                 format!("table {} was dropped meanwhile", self.0.relation),
             )
-            .hint("If the table was created again, repeat the statement.")
+            .detail("Another session has dropped the table, or has replaced it by a redistribution or a split.")
+            .hint("If the table still exists, repeat the statement.")
         })
     }
 
