@@ -46,7 +46,8 @@ pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;
 pub use router::column_ref::OwnColumn;
 pub use row_triggers::{
-    FiredBySender, columns_of, event_of, report, report_rows, triggers_assign, triggers_in,
+    FiredBySender, columns_of, event_of, fire_before, report, report_rows, triggers_assign,
+    triggers_in,
 };
 pub use scan::{borrow_statistics, choose_row_locks, restore_row_locks};
 pub use session::{

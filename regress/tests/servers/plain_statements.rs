@@ -101,6 +101,28 @@ fn writes_read_a_table_that_is_not_colocated() -> anyhow::Result<()> {
 }
 
 #[test]
+fn merge_inserts_into_a_partition_that_its_condition_excludes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    let ranges = "partition_by = 'n', partition_bounds = '{{0,5},{5,99}}'";
+    twins.create("CREATE TABLE t (k int, n int)", "distributed_by = 'k', num_parts = 6")?;
+    twins.create(
+        "CREATE TABLE m (k int, n int, v int)",
+        &format!("distributed_by = 'k', num_parts = 2, {ranges}"),
+    )?;
+    twins.compare(
+        &[
+            "INSERT INTO t VALUES (1, 1); INSERT INTO m VALUES (1, 1, 1)",
+            "MERGE INTO t USING generate_series(1, 12) AS s ON t.k = s AND t.k = 1
+             WHEN MATCHED THEN UPDATE SET n = (SELECT t.n + s) WHEN NOT MATCHED THEN INSERT VALUES (s, 0)",
+            "MERGE INTO m USING (VALUES (1), (7)) AS s (n) ON m.k = 1 AND m.n = s.n AND m.n < 5
+             WHEN MATCHED THEN UPDATE SET v = (SELECT m.v + s.n) WHEN NOT MATCHED THEN INSERT VALUES (1, s.n, 0)",
+        ],
+        "SELECT k, n, 0 FROM t UNION ALL TABLE m ORDER BY 1, 2, 3",
+    )
+}
+
+#[test]
 fn a_sample_is_the_same_within_a_statement_and_differs_between_executions() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     cluster.session(1)?.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 1); INSERT INTO t SELECT generate_series(1, 1000)")?;

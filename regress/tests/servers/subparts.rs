@@ -500,6 +500,7 @@ fn triggers_of_ranges_fire_once_where_the_client_is() -> anyhow::Result<()> {
         for change in [
             "INSERT INTO t SELECT i, i % 10 FROM generate_series(1, 40) AS i",
             "UPDATE t SET v = 1",
+            "MERGE INTO t USING generate_series(1, 40) AS i ON id = i WHEN MATCHED THEN UPDATE SET v = 2",
             "DELETE FROM t",
         ] {
             session.run(&format!("DELETE FROM seen; {change}"))?;

@@ -1,4 +1,5 @@
-//! Finds a MERGE into a sharded table, and explains why PostgreSQL refuses it beside nodes of an earlier release.
+//! Finds a MERGE into a sharded table, says when it must write via the parent, and explains why PostgreSQL refuses it
+//! beside nodes of an earlier release.
 //!
 //! Such nodes do not support writes via the parent, and PostgreSQL merges into local partitions only. Its planner leaves
 //! out those that the conditions exclude, so only it knows; its report is reworded while it is raised.
@@ -11,7 +12,7 @@ use pg::compat::raw;
 use pg::lists::{cells, entry_at};
 use pgrx::prelude::*;
 
-use crate::catalog::registry;
+use crate::catalog::{ranges, registry};
 
 /// An entry of the stack of error contexts that rewords the refusal, to be put on it while a MERGE is planned.
 pub fn context() -> pg_sys::ErrorContextCallback {
@@ -42,6 +43,36 @@ pub unsafe fn is_into_sharded(query: *mut pg_sys::Query) -> Result<bool, Report>
         }
     }
     Ok(false)
+}
+
+/// Why a MERGE into a sharded table would fail on the nodes; `None` if it would not, or is no MERGE.
+///
+/// # Safety
+/// `query` is valid, and its relations are locked.
+pub unsafe fn why_via_parent(query: *mut pg_sys::Query) -> Result<Option<&'static str>, Report> {
+    use pg_sys::CmdType::{CMD_INSERT, CMD_MERGE, CMD_NOTHING, CMD_UPDATE};
+    // SAFETY: a MERGE has actions and a result relation, whose triggers are read while it is open.
+    unsafe {
+        if (*query).commandType != CMD_MERGE {
+            return Ok(None);
+        }
+        let actions = || cells::<pg_sys::MergeAction>((*query).mergeActionList).map(|it| &*it);
+        // PostgreSQL cannot set this action up for a partition that the condition excludes and an insertion reaches.
+        let assigns_sub_select = |action: &pg_sys::MergeAction| {
+            action.commandType == CMD_UPDATE
+                && pg_sys::checkExprHasSubLink(action.targetList.cast())
+        };
+        if actions().any(assigns_sub_select) && actions().any(|it| it.commandType == CMD_INSERT) {
+            return Ok(Some("it inserts rows, and updates others by a sub-select"));
+        }
+        let table =
+            pgrx::PgRelation::open((*entry_at((*query).rtable, (*query).resultRelation)).relid);
+        let has_trigger = actions().any(|it| {
+            it.commandType != CMD_NOTHING && fdw::fire_before(table.trigdesc, it.commandType)
+        });
+        let needs_ranges = has_trigger && ranges::has_ranges(table.oid())?;
+        Ok(needs_ranges.then_some("its target has ranges, and BEFORE triggers that fire here"))
+    }
 }
 
 /// Rewords PostgreSQL's refusal while its report is open. A frame without destructors.

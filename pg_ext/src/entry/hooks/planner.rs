@@ -241,10 +241,15 @@ unsafe fn before(
         }
         replicated::record_planning(source.is_null() || source != pg_sys::debug_query_string);
         let merges = merge::is_into_sharded(query)?;
-        let needs_parent = via_parent::is_required(query, source)? && can_use_parent();
+        let why_via_parent = match via_parent::is_required(query, source)? {
+            true => Some("it assigns to a distribution column"),
+            false if merges => merge::why_via_parent(query)?,
+            false => None,
+        };
+        let needs_parent = why_via_parent.is_some() && can_use_parent();
         let mut by_partition = std::ptr::null_mut();
-        if needs_parent {
-            explain::record_not_routed(query, "it assigns to a distribution column");
+        if let Some(reason) = why_via_parent.filter(|_| needs_parent) {
+            explain::record_not_routed(query, reason);
         } else if settings::enable_router() {
             let outer = unique::begin_planning(source);
             let planned = fast_paths::attempt("router", || {
