@@ -15,7 +15,7 @@ use pg::Error;
 use pg::compat::{Clause, Clauses};
 use pg::lists::{cells, list_of};
 use pg::nodes::{make_node, type_of};
-use pg::walk::replace_nodes;
+use pg::walk::{Step, replace_nodes, walk_expression};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SubLink, SubLinkType};
 
 use super::correlated::{Groups, add_entry, select, selects_in};
@@ -72,6 +72,8 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
         let mut has_changed = false;
         let targets = selects_in(q.targetList.cast()).into_iter().map(|link| (link, true));
         let filters = selects_in((*q.jointree).quals).into_iter().map(|link| (link, false));
+        let guarded =
+            [q.targetList.cast(), (*q.jointree).quals].map(|it| guarded_selects(it)).concat();
         for (link, is_shown) in targets.chain(filters).collect::<Vec<_>>() {
             has_changed |= match (*link).subLinkType {
                 SubLinkType::ANY_SUBLINK => rewrite_in(link)?,
@@ -80,6 +82,7 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
                 SubLinkType::EXISTS_SUBLINK if !(is_shown && clauses.has(Clause::GroupingSets)) => {
                     rewrite_exists(around, link)?
                 }
+                SubLinkType::EXPR_SUBLINK if guarded.contains(&link) && may_fail(link) => false,
                 SubLinkType::EXPR_SUBLINK if !(is_shown && clauses.is_grouped()) => {
                     rewrite_aggregate(query, around, link, is_shown)?
                 }
@@ -87,6 +90,53 @@ pub unsafe fn ask_once(query: *mut Query) -> Result<bool, Error> {
             };
         }
         Ok(has_changed)
+    }
+}
+
+/// The sub-selects of an expression that CASE, COALESCE or OR leaves out for some rows.
+///
+/// SAFETY: `expression` is null or valid.
+unsafe fn guarded_selects(expression: *mut Node) -> Vec<*mut SubLink> {
+    let mut found = Vec::new();
+    // SAFETY: the casts follow the tags.
+    unsafe {
+        walk_expression(expression, |node, tag| {
+            let alternatives = match tag {
+                NodeTag::T_CaseExpr => {
+                    found.extend(selects_in(node));
+                    return Step::Skip;
+                }
+                NodeTag::T_CoalesceExpr => (*node.cast::<pg_sys::CoalesceExpr>()).args,
+                NodeTag::T_BoolExpr => match *node.cast::<pg_sys::BoolExpr>() {
+                    pg_sys::BoolExpr { boolop: pg_sys::BoolExprType::OR_EXPR, args, .. } => args,
+                    _ => null_mut(),
+                },
+                _ => null_mut(),
+            };
+            found.extend(cells::<Node>(alternatives).skip(1).flat_map(|it| selects_in(it)));
+            Step::Enter
+        });
+    }
+    found
+}
+
+/// Whether what a sub-select aggregates may fail for some rows, as a cast or a division may. Only leakproof functions are
+/// known not to.
+///
+/// SAFETY: `link` is valid.
+unsafe fn may_fail(link: *mut SubLink) -> bool {
+    // SAFETY: the cast follows the tag, and the arguments of an aggregate are target entries.
+    unsafe {
+        let inner: *mut Query = (*link).subselect.cast();
+        walk_expression((*inner).targetList.cast(), |node, tag| {
+            let Some(call) = (tag == NodeTag::T_Aggref).then(|| &*node.cast::<pg_sys::Aggref>())
+            else {
+                return Step::Enter;
+            };
+            let arguments = cells::<pg_sys::TargetEntry>(call.args).map(|it| (*it).expr);
+            let mut computed = arguments.chain([call.aggfilter]);
+            Step::found_if(computed.any(|it| pg_sys::contain_leaked_vars(it.cast())))
+        })
     }
 }
 

@@ -7,7 +7,8 @@
 //! rest, the fragment for this node's own partitions included (`own_partitions` leaves out the
 //! others), and `path` puts a plan node on top that adds the rows of the other nodes. `states`
 //! has aggregates that are begun there finished here. `outer_joins` and `decorrelation` make queries of
-//! their own of sharded tables that only go with rows of others.
+//! their own of sharded tables that only go with rows of others. `inline`, `push_down` and `unread_outputs`
+//! simplify subqueries before they are cut, as PostgreSQL would afterwards.
 //!
 //! Running: `callbacks` are the executor's calls, `running` is the state behind them.
 
@@ -21,10 +22,12 @@ mod decorrelation;
 mod distinct;
 mod exchange;
 mod explain;
+mod filters;
 mod flatten;
 mod gather;
 mod gathered;
 mod grouping;
+mod inline;
 mod key_lists;
 mod lift;
 mod lists;
@@ -48,6 +51,7 @@ mod split;
 mod spread;
 mod states;
 mod tables;
+mod unread_outputs;
 mod values;
 mod write;
 mod write_from;

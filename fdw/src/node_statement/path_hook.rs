@@ -48,8 +48,7 @@ unsafe extern "C-unwind" fn add_nodes(
         if Fragment::is_in(entry) {
             callback(|| replace_paths(root, rel, entry));
         }
-        // `values_lists` normally belongs to VALUES. In a subquery it marks a claim.
-        if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !(*entry).values_lists.is_null() {
+        if claim::is_in(&*entry) {
             callback(|| {
                 claim::replace_paths(root, rel, entry);
                 Ok(())

@@ -8,13 +8,17 @@ use std::ptr::null_mut;
 
 use pg::compat::{self, Clause, Clauses};
 use pg::lists::cells;
-use pgrx::pg_sys::{self, Node, Query, RangeTblEntry};
+use pg::nodes::type_of;
+use pgrx::pg_sys::{
+    self, List, Node, Query, RangeTblEntry, SetOperation, SortGroupClause, TargetEntry,
+};
 
-use super::query_checks::uses_outer_queries;
+use super::filters::filters_of;
+use super::query_checks::{arms_of, is_repeatable};
 use crate::router::column_ref::OwnColumn;
-use crate::router::security::is_always_there;
 
-/// The clauses of a subquery that let a condition on its result filter its rows or groups instead.
+/// The clauses of a subquery that let a condition on its result filter its rows or groups instead. Some restrict the
+/// columns that the condition may read: see [`can_be_tested_early`].
 const TAKES_CONDITIONS: &[Clause] = &[
     Clause::With,
     Clause::RecursiveWith,
@@ -23,9 +27,13 @@ const TAKES_CONDITIONS: &[Clause] = &[
     Clause::GroupBy,
     Clause::Having,
     Clause::FunctionalDependency,
+    Clause::Window,
+    Clause::SetReturning,
     Clause::Distinct,
+    Clause::DistinctOn,
     Clause::OrderBy,
     Clause::RowLocks,
+    Clause::SetOperation,
 ];
 
 /// Copies conditions into the subqueries that they are about.
@@ -35,76 +43,89 @@ const TAKES_CONDITIONS: &[Clause] = &[
 pub unsafe fn push_down(query: *mut Query) {
     // SAFETY: `query` is the caller's own copy.
     unsafe {
-        if (*query).jointree.is_null() || (*(*query).jointree).quals.is_null() {
-            return;
-        }
-        // Before PostgreSQL 17 the ON of a MERGE stands there. Rows of the source that fail it are
-        // not dropped: they match nothing.
-        if (*query).commandType == pg_sys::CmdType::CMD_MERGE && compat::inserts_unmatched(query) {
-            return;
-        }
-        let conditions = pg_sys::make_ands_implicit((*(*query).jointree).quals.cast());
         for (index, entry) in (1..).zip(cells::<RangeTblEntry>((*query).rtable)) {
-            if !Clauses::of_entry(&*entry).are_among(&[Clause::Subquery, Clause::Lateral])
-                || !is_always_there((*query).jointree.cast(), index as u32)
-                || !Clauses::of_query(&*(*entry).subquery).are_among(TAKES_CONDITIONS)
-            {
+            let clauses = Clauses::of_entry(&*entry);
+            if !clauses.are_among(&[Clause::Subquery, Clause::Lateral, Clause::Barrier]) {
                 continue;
             }
-            for condition in cells::<Node>(conditions) {
-                let condition = compat::without_joins(query, condition);
-                if is_about(condition, index, (*entry).subquery) {
-                    pgrx::debug2!("rewrite: a condition is copied into a subquery");
-                    add(entry, index, condition);
+            for condition in filters_of(query, index) {
+                if !clauses.has(Clause::Barrier) || !pg_sys::contain_leaked_vars(condition) {
+                    Filter { entry, index, condition }.add_to((*entry).subquery);
                 }
             }
         }
     }
 }
 
-/// Whether a condition reads columns of one entry only, such as can be computed before its rows
-/// are grouped.
-unsafe fn is_about(condition: *mut Node, index: i32, subquery: *const Query) -> bool {
-    // SAFETY: an expression of the query around.
-    unsafe {
-        if pg_sys::checkExprHasSubLink(condition)
-            || pg_sys::contain_volatile_functions(condition)
-            || uses_outer_queries(condition)
-        {
-            return false;
+/// A condition on the columns of a subquery in FROM.
+struct Filter {
+    entry: *mut RangeTblEntry,
+    index: u32,
+    condition: *mut Node,
+}
+
+impl Filter {
+    /// Adds the condition to the entry's subquery or to an arm of that, unless the result could change.
+    ///
+    /// SAFETY: `select` is that query, and the caller's own copy.
+    unsafe fn add_to(&self, select: *mut Query) {
+        // SAFETY: the subquery and each of its arms have an output for every column of the entry.
+        unsafe {
+            let clauses = Clauses::of_query(&*select);
+            let numbers = OwnColumn::numbers_in(self.condition, self.index);
+            let output =
+                |query: *mut Query, number| &*pg_sys::get_tle_by_resno((*query).targetList, number);
+            // An arm's column may be converted to the type and the collation that the condition is for.
+            let is_alike = |number| {
+                let [(kind, _, collation), (wanted, _, wanted_collation)] =
+                    [select, (*self.entry).subquery]
+                        .map(|it| type_of(output(it, number).expr.cast()));
+                (kind, collation) == (wanted, wanted_collation)
+            };
+            if !clauses.are_among(TAKES_CONDITIONS)
+                || !numbers
+                    .iter()
+                    .all(|it| is_alike(*it) && can_be_tested_early(&*select, output(select, *it)))
+            {
+                return;
+            }
+            if clauses.has(Clause::SetOperation) {
+                let arms = arms_of(select, |it| it.op != SetOperation::SETOP_EXCEPT);
+                return arms.into_iter().flatten().for_each(|arm| self.add_to(arm));
+            }
+            pgrx::debug2!("rewrite: a condition is copied into a subquery");
+            let moved = compat::replace_columns(
+                pg_sys::copyObjectImpl(self.condition.cast()).cast(),
+                self.index as i32,
+                self.entry,
+                (*select).targetList,
+                null_mut(),
+            );
+            let place = match clauses.is_grouped() {
+                true => &raw mut (*select).havingQual,
+                false => &raw mut (*(*select).jointree).quals,
+            };
+            *place = pg_sys::make_and_qual(*place, moved);
         }
-        let columns = OwnColumn::all_in(condition);
-        !columns.is_empty()
-            && columns.into_iter().all(|column| {
-                column.entry == index as u32 && column.is_ordinary() && {
-                    let number = i32::from(column.number) - 1;
-                    let entry: *mut pg_sys::TargetEntry =
-                        pg_sys::list_nth((*subquery).targetList, number).cast();
-                    let expression: *mut Node = (*entry).expr.cast();
-                    !pg_sys::checkExprHasSubLink(expression)
-                        && !pg_sys::contain_aggs_of_level(expression, 0)
-                        && !pg_sys::contain_volatile_functions(expression)
-                }
-            })
     }
 }
 
-unsafe fn add(entry: *mut RangeTblEntry, index: i32, condition: *mut Node) {
-    // SAFETY: the caller's copy; every column has its entry in the target list.
+/// Whether an output is known before the rows are grouped, and is the same for all rows of a window or of DISTINCT ON.
+///
+/// SAFETY: `output` belongs to the valid `select`.
+unsafe fn can_be_tested_early(select: &Query, output: &TargetEntry) -> bool {
+    // SAFETY: the lists hold what their names say, and the functions only read the expression.
     unsafe {
-        let subquery = (*entry).subquery;
-        let moved = compat::replace_columns(
-            pg_sys::copyObjectImpl(condition.cast()).cast(),
-            index,
-            entry,
-            (*subquery).targetList,
-            null_mut(),
-        );
-        let place = if Clauses::of_query(&*subquery).is_grouped() {
-            &raw mut (*subquery).havingQual
-        } else {
-            &raw mut (*(*subquery).jointree).quals
+        let is_among = |keys: *mut List| {
+            cells::<SortGroupClause>(keys)
+                .any(|key| (*key).tleSortGroupRef == output.ressortgroupref)
         };
-        *place = pg_sys::make_and_qual(*place, moved);
+        let value: *mut Node = output.expr.cast();
+        is_repeatable(value)
+            && !pg_sys::contain_aggs_of_level(value, 0)
+            && !pg_sys::expression_returns_set(value)
+            && (!select.hasDistinctOn || is_among(select.distinctClause))
+            && cells::<pg_sys::WindowClause>(select.windowClause)
+                .all(|it| is_among((*it).partitionClause))
     }
 }

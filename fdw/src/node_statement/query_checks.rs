@@ -5,7 +5,7 @@ use pg::lists::entry_at;
 use pg::walk::{Step, walk_levels};
 use pg::{Error, Report};
 use pgrx::PgSqlErrorCode;
-use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry};
+use pgrx::pg_sys::{self, Node, NodeTag, Query, RTEKind, RangeTblEntry, SetOperationStmt};
 
 use crate::router::column_ref::ColumnRef;
 
@@ -37,6 +37,32 @@ pub fn no_limit() -> *mut Node {
 pub unsafe fn can_be_pulled_up(query: *const Query) -> bool {
     // SAFETY: a valid query.
     Clauses::of_query(unsafe { &*query }).are_among(&[Clause::SubSelect, Clause::RowLocks])
+}
+
+/// The queries that a set operation combines; `None` unless each of its operators is `accepted`.
+///
+/// # Safety
+/// `query` is valid and has a set operation.
+#[allow(unsafe_code)]
+pub unsafe fn arms_of(
+    query: *const Query,
+    accepted: impl Fn(&SetOperationStmt) -> bool,
+) -> Option<Vec<*mut Query>> {
+    // SAFETY: the tree consists of set operations and of references to subqueries in the range table.
+    unsafe {
+        let (mut open, mut arms) = (vec![(*query).setOperations], Vec::new());
+        while let Some(node) = open.pop() {
+            if pgrx::is_a(node, NodeTag::T_RangeTblRef) {
+                let index = (*node.cast::<pg_sys::RangeTblRef>()).rtindex;
+                arms.push((*entry_at((*query).rtable, index)).subquery);
+            } else {
+                let operation =
+                    Some(&*node.cast::<SetOperationStmt>()).filter(|it| accepted(it))?;
+                open.extend([operation.rarg, operation.larg]);
+            }
+        }
+        Some(arms)
+    }
 }
 
 /// Whether a query refers to those around it.

@@ -10,11 +10,13 @@ use pgrx::pg_sys::{self, CmdType, Node, NodeTag, Query, RTEKind, RangeTblEntry, 
 
 use super::decorrelation::ask_once;
 use super::gather::locks_rows;
+use super::inline::inline_with_queries;
 use super::outer_joins::read_apart;
 use super::private::Fragment;
 use super::push_down::push_down;
 use super::query_checks::{can_be_pulled_up, no_limit, refers_to_outer_query, refused};
 use super::split::{Place, split};
+use super::unread_outputs::{clear_unread_outputs, keep_outputs};
 use super::write::{Write, write};
 use super::write_from::write_from;
 use crate::router::levels::Levels;
@@ -165,6 +167,7 @@ impl Inner {
     unsafe fn rewrite_subqueries(&mut self, query: *mut Query) {
         // SAFETY: the caller's copy; casts follow the tags.
         unsafe {
+            inline_with_queries(query);
             let is_read = (*query).commandType == CmdType::CMD_SELECT && !self.wants_whole_rows;
             let joins = if is_read { read_apart(query) } else { Ok(false) };
             match joins.and_then(|has_joins| Ok((has_joins, ask_once(query)?))) {
@@ -183,6 +186,7 @@ impl Inner {
                 }
             }
             push_down(query);
+            clear_unread_outputs(query);
             let stands = if self.has_set_operation { Place::Arm } else { Place::Single };
             for entry in cells::<RangeTblEntry>((*query).rtable) {
                 if (*entry).rtekind == RTEKind::RTE_SUBQUERY && !Fragment::is_in(entry) {
@@ -195,10 +199,6 @@ impl Inner {
             }
             for cte in cells::<pg_sys::CommonTableExpr>((*query).cteList) {
                 let mut inner: *mut Query = (*cte).ctequery.cast();
-                // PostgreSQL runs such a query once, but would not find its locks and calls in a fragment.
-                if locks_rows(inner) || pg_sys::contain_volatile_functions(inner.cast()) {
-                    (*cte).ctematerialized = pg_sys::CTEMaterialize::CTEMaterializeAlways;
-                }
                 let is_wanted = (*inner).commandType == CmdType::CMD_SELECT
                     && !(*cte).cterecursive
                     && !can_be_pulled_up(inner);
@@ -261,6 +261,9 @@ unsafe extern "C-unwind" fn visit(node: *mut Node, context: *mut c_void) -> bool
                     let is_alone = !refers_to_outer_query(query);
                     if is_alone && (*query).limitCount.is_null() {
                         (*query).limitCount = number_const(pg_sys::INT8OID, 1);
+                    }
+                    if is_alone {
+                        keep_outputs(query, &[]);
                     }
                     is_alone
                 }

@@ -5,7 +5,7 @@ use std::ptr::null_mut;
 
 use pg::lists::cells;
 use pg::nodes::{is_parameter, make_node, parameter, type_of};
-use pg::walk::{Step, replace_in_query, walk_tree};
+use pg::walk::{Step, any, replace_in_query, walk_tree};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
 use super::gathered::Gathered;
@@ -27,7 +27,11 @@ pub unsafe fn clear_exists_outputs(query: *mut Query) {
             if tag == NodeTag::T_SubLink {
                 let link: *mut pg_sys::SubLink = node.cast();
                 let inner: *mut Query = (*link).subselect.cast();
-                if (*link).subLinkType == SubLinkType::EXISTS_SUBLINK && can_be_pulled_up(inner) {
+                // An aggregate there belongs to a query further out, whose rows it makes one group.
+                if (*link).subLinkType == SubLinkType::EXISTS_SUBLINK
+                    && can_be_pulled_up(inner)
+                    && !walk_tree((*inner).targetList.cast(), any(NodeTag::T_Aggref))
+                {
                     (*inner).targetList = null_mut();
                 }
             }

@@ -11,6 +11,7 @@ use pg::walk::{Step, walk_expression, walk_levels};
 use pgrx::pg_sys::{self, BoolExprType, JoinType, Node, NodeTag, Query, RTEKind};
 
 use super::distinct::is_same_if_equal;
+use super::filters::filters_of;
 use super::grouping::clause_for;
 use super::query_checks::{can_be_read_twice, refers_to_outer_query, uses_outer_queries};
 use crate::router::column_names::has_join_alias;
@@ -43,6 +44,8 @@ pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Opti
             return None;
         }
         let mut conditions = Vec::new();
+        let is_subquery = (*entry).rtekind == RTEKind::RTE_SUBQUERY;
+        let filters = if is_subquery { filters_of(query, index) } else { Vec::new() };
         if let Some(place) = place_of_conditions((*query).jointree.cast(), index) {
             // What is asked of the entry alone need not be asked again.
             let (its, rest): (Vec<_>, Vec<_>) =
@@ -51,8 +54,9 @@ pub unsafe fn put_entry_apart(query: *mut Query, index: u32, first: i32) -> Opti
             conditions.extend(its);
             *place = all_of(rest);
         }
+        let conditions = pg_sys::list_union(list_of(conditions), list_of(filters));
         let read = columns_read(query, index)?;
-        put_apart(query, index, &read, list_of(conditions), first)
+        put_apart(query, index, &read, conditions, first)
     }
 }
 
@@ -254,7 +258,10 @@ unsafe fn implied(condition: *mut Node, index: u32) -> Option<*mut Node> {
 }
 
 /// Conditions as one; null if there are none.
-unsafe fn all_of(conditions: Vec<*mut Node>) -> *mut Node {
+///
+/// # Safety
+/// The conditions are valid.
+pub unsafe fn all_of(conditions: Vec<*mut Node>) -> *mut Node {
     // SAFETY: valid conditions.
     unsafe {
         let list = list_of(conditions);

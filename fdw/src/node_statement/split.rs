@@ -22,13 +22,14 @@ use super::exchange::{Exchanged, is_cheaper, is_forced, is_open};
 use super::flatten::flatten;
 use super::gather::gather;
 use super::gathered::Gathered;
-use super::grouping::{clause_for, has_equality};
+use super::grouping::{clause_for, filters_rows, has_equality};
 use super::lift::{Kind, Lift, shown};
 use super::lists::join_with_lists;
 use super::meeting::exchange;
 use super::own_partitions::mark;
 use super::private::{Cut, ExchangedTable, Fragment, Writing};
 use super::query_checks::{no_limit, refers_to_outer_query, refused};
+use super::source::all_of;
 use super::spread::Spread;
 use super::states::mark_as_begun;
 use super::tables::check_copies_agree;
@@ -41,6 +42,7 @@ use crate::router::expressions::check_expressions;
 use crate::router::gather::{FIRST, FROM_PARAMETERS};
 use crate::router::hoist::Hoist;
 use crate::router::levels::Levels;
+use crate::router::merge::conjuncts;
 use crate::router::partition_key::KeyColumn;
 use crate::router::routed::Key;
 use crate::router::rows::from_first;
@@ -368,12 +370,17 @@ unsafe fn send_groups(query: *mut Query) -> Option<Parts> {
         let given = lift.len();
         let outer = above(query);
         (*outer).targetList = lift.lift(flat(query, (*outer).targetList.cast())).cast();
-        (*outer).havingQual = lift.lift(flat(query, (*outer).havingQual));
+        let (of_rows, of_groups): (Vec<_>, Vec<_>) = conjuncts(flat(query, (*outer).havingQual))
+            .into_iter()
+            .partition(|it| filters_rows(q, *it) && lift.ships(*it));
+        (*outer).havingQual = lift.lift(all_of(of_groups));
         if lift.refusal.is_some() || lift.len() == 0 {
             return None;
         }
         let (here_list, there_list) = lift.target_lists();
         let here = fragment(query, here_list);
+        let from = (*here).jointree;
+        (*from).quals = pg_sys::make_and_qual((*from).quals, all_of(of_rows));
         (*here).hasAggs = q.hasAggs;
         let mut keys: *mut List = null_mut();
         for (number, wanted) in lift.keys_from(0) {

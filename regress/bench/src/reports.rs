@@ -47,6 +47,12 @@ pub fn reading() -> Vec<Workload> {
             "SELECT name, (SELECT max(balance) FROM accounts WHERE cust = grp) FROM groups WHERE region = 1",
         ),
         report(
+            "joined_groups",
+            "one row of a replicated table, joined with its group in a subquery over accounts",
+            "SELECT name, total FROM groups JOIN (SELECT cust, sum(balance) AS total FROM accounts GROUP BY cust) AS s
+             ON cust = grp WHERE grp = 7",
+        ),
+        report(
             "last_hour",
             "count of the rows of the last hour, by now() and an index",
             "SELECT count(*) FROM visits WHERE at > now() - interval '1 hour'",

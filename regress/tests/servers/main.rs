@@ -140,6 +140,7 @@ mod transfers;
 mod triggers;
 mod truncated_sources;
 mod twins;
+mod uncomputed_values;
 mod unheard_commit;
 mod unique_columns;
 mod unique_entries;

@@ -63,6 +63,26 @@ impl Twins {
         }
         Ok(())
     }
+
+    /// Each query succeeds, and has the same rows on every node, in any order. Fails with all that do not.
+    pub fn agree_on(&self, queries: &[&str]) -> anyhow::Result<()> {
+        let mut wrong = String::new();
+        for query in queries {
+            let sorted = |session: &Session| {
+                let mut rows = session.rows(query)?;
+                rows.sort();
+                anyhow::Ok(rows)
+            };
+            let wanted = sorted(&self.plain)?;
+            for found in self.nodes.iter().map(|node| sorted(node).map_err(|it| it.to_string())) {
+                if found.as_ref() != Ok(&wanted) {
+                    wrong += &format!("{query}\n  gives {found:?}\n  not {wanted:?}\n");
+                }
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong}");
+        Ok(())
+    }
 }
 
 /// A statement is run again that has met the switch of a job.

@@ -14,5 +14,5 @@ mod plan;
 mod running;
 
 pub use callbacks::init;
-pub use path::replace_paths;
+pub use path::{is_in, replace_paths};
 pub use plan::claim;

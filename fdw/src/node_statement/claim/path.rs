@@ -23,6 +23,11 @@ static PATH_METHODS: Methods<CustomPathMethods> = Methods(CustomPathMethods {
     ReparameterizeCustomPathByChild: None,
 });
 
+/// Whether an entry stands for a claim. `values_lists` normally belongs to VALUES, and in a subquery is the mark.
+pub fn is_in(entry: &RangeTblEntry) -> bool {
+    entry.rtekind == pg_sys::RTEKind::RTE_SUBQUERY && !entry.values_lists.is_null()
+}
+
 /// Has a claim take the place of what PostgreSQL would read.
 ///
 /// # Safety
