@@ -70,10 +70,14 @@ pub fn draw(prng: &mut Prng) -> (Vec<(String, String)>, String) {
         let is_by_code = prng.one_in(4) && !has_ranges;
         let (own, theirs) = if is_by_code { ("up", "code") } else { ("k, up", "k, n") };
         let reference = (at > 0).then(|| {
-   let referenced = TABLES[prng.below(at)];
-   violations += &format!("SELECT '{table}', {own} FROM {table} WHERE ({own}) IS NOT NULL EXCEPT SELECT '{table}', {theirs} FROM {referenced};");
-   format!(", FOREIGN KEY ({own}) REFERENCES {referenced} ({theirs}) {}", actions(!has_ranges, prng))
- });
+            let referenced = TABLES[prng.below(at)];
+            violations += &format!(
+                "SELECT '{table}', {own} FROM {table} WHERE ({own}) IS NOT NULL
+                 EXCEPT SELECT '{table}', {theirs} FROM {referenced};"
+            );
+            let actions = actions(!has_ranges, prng);
+            format!(", FOREIGN KEY ({own}) REFERENCES {referenced} ({theirs}) {actions}")
+        });
         for key in [unique, "k, n"] {
             violations += &format!(
                 "SELECT '{table}', {key} FROM {table} WHERE ({key}) IS NOT NULL GROUP BY {key} HAVING count(*) > 1;"

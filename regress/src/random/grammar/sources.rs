@@ -8,6 +8,10 @@ use super::scope::{Column, Draw, Field, KEY, Relation, Scope, columns_of, names_
 const FUNCTIONS: &[&str] =
     &["generate_series(1, ({i} % 4)::int)", "unnest(ARRAY[{i}, {i}])", "unnest($4)", "abs({i})"];
 
+/// Samples that have all rows or none.
+const SAMPLE: &str =
+    " TABLESAMPLE {BERNOULLI|SYSTEM} ({100|100|100|0}){| REPEATABLE (1)| REPEATABLE ($2)}";
+
 /// An item of FROM.
 pub struct Source {
     pub sql: String,
@@ -51,8 +55,9 @@ impl Draw<'_> {
         let alias = self.alias();
         let only = if self.prng.one_in(30) { "ONLY " } else { "" };
         let sample = match TABLES.contains(&relation.name.as_str()) && self.prng.one_in(150) {
- true => self.expand(" TABLESAMPLE {BERNOULLI|SYSTEM} ({100|100|100|0}){| REPEATABLE (1)| REPEATABLE ($2)}", KEY, &Scope::default()),
- false => String::new() };
+            true => self.expand(SAMPLE, KEY, &Scope::default()),
+            false => String::new(),
+        };
         let source = Source::named(
             format!("{only}{} AS {alias}{sample}", relation.name),
             &alias,
