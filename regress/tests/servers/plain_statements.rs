@@ -123,6 +123,24 @@ fn merge_inserts_into_a_partition_that_its_condition_excludes() -> anyhow::Resul
 }
 
 #[test]
+fn a_sub_select_in_merge_takes_no_trigger_from_a_row_that_changes_its_range() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE m (k int, n int, v int)
+             WITH (distributed_by = 'k', num_parts = 4, partition_by = 'n', partition_bounds = '{{0,5},{5,99}}');
+         INSERT INTO m SELECT generate_series(1, 8), 1, 0;
+         CREATE FUNCTION mark() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.v := 7; RETURN NEW; END';
+         CREATE TRIGGER mark BEFORE INSERT ON m FOR EACH ROW EXECUTE FUNCTION mark();
+         MERGE INTO m USING generate_series(1, 8) AS s ON k = s
+             WHEN MATCHED THEN UPDATE SET n = 9, v = (SELECT 1) WHEN NOT MATCHED THEN INSERT VALUES (s, 1, 0)",
+    )?;
+    assert_eq!(session.integer("SELECT count(*) FROM m WHERE (n, v) = (9, 7)")?, 8);
+    Ok(())
+}
+
+#[test]
 fn a_sample_is_the_same_within_a_statement_and_differs_between_executions() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     cluster.session(1)?.run("CREATE TABLE t (k int) WITH (distributed_by = 'k', num_parts = 1); INSERT INTO t SELECT generate_series(1, 1000)")?;

@@ -7,9 +7,10 @@
 
 use std::ffi::c_void;
 
-use pg::Report;
 use pg::compat::raw;
 use pg::lists::{cells, entry_at};
+use pg::{Report, syscache};
+use pgrx::PgRelation;
 use pgrx::prelude::*;
 
 use crate::catalog::{ranges, registry};
@@ -45,7 +46,8 @@ pub unsafe fn is_into_sharded(query: *mut pg_sys::Query) -> Result<bool, Report>
     Ok(false)
 }
 
-/// Why a MERGE into a sharded table would fail on the nodes; `None` if it would not, or is no MERGE.
+/// Why a MERGE into a sharded table has to write via the parent, as it would fail on the nodes; `None` for any other
+/// statement.
 ///
 /// # Safety
 /// `query` is valid, and its relations are locked.
@@ -62,16 +64,48 @@ pub unsafe fn why_via_parent(query: *mut pg_sys::Query) -> Result<Option<&'stati
             action.commandType == CMD_UPDATE
                 && pg_sys::checkExprHasSubLink(action.targetList.cast())
         };
-        if actions().any(assigns_sub_select) && actions().any(|it| it.commandType == CMD_INSERT) {
-            return Ok(Some("it inserts rows, and updates others by a sub-select"));
-        }
-        let table =
-            pgrx::PgRelation::open((*entry_at((*query).rtable, (*query).resultRelation)).relid);
-        let has_trigger = actions().any(|it| {
-            it.commandType != CMD_NOTHING && fdw::fire_before(table.trigdesc, it.commandType)
+        let table = PgRelation::open((*entry_at((*query).rtable, (*query).resultRelation)).relid);
+        let fires_here = |action: &pg_sys::MergeAction| {
+            action.commandType != CMD_NOTHING
+                && fdw::fire_before(table.trigdesc, action.commandType)
+        };
+        let reason = if actions().any(assigns_sub_select)
+            && actions().any(|it| it.commandType == CMD_INSERT)
+        {
+            "it inserts rows, and updates others by a sub-select"
+        } else if actions().any(fires_here) && ranges::has_ranges(table.oid())? {
+            "its target has ranges, and BEFORE triggers that fire here"
+        } else {
+            return Ok(None);
+        };
+        Ok((!moves_rows_under_triggers(&*query, &table)?).then_some(reason))
+    }
+}
+
+/// Whether a MERGE may move a row to another range of a table with row triggers for INSERT or DELETE. A write via the
+/// parent would not fire these.
+///
+/// SAFETY: `query` is a valid MERGE into `table`.
+unsafe fn moves_rows_under_triggers(
+    query: &pg_sys::Query,
+    table: &PgRelation,
+) -> Result<bool, Report> {
+    use pg_sys::CmdType::CMD_UPDATE;
+    let Some(column) = ranges::range_column(table.oid())? else { return Ok(false) };
+    let number = syscache::column_number(table.oid(), &column);
+    // SAFETY: the table is open, and the lists hold actions and target entries.
+    unsafe {
+        let has_triggers = table.trigdesc.as_ref().is_some_and(|it| {
+            it.trig_insert_before_row
+                || it.trig_insert_after_row
+                || it.trig_delete_before_row
+                || it.trig_delete_after_row
         });
-        let needs_ranges = has_trigger && ranges::has_ranges(table.oid())?;
-        Ok(needs_ranges.then_some("its target has ranges, and BEFORE triggers that fire here"))
+        let assigns = cells::<pg_sys::MergeAction>(query.mergeActionList)
+            .filter(|action| (**action).commandType == CMD_UPDATE)
+            .flat_map(|action| cells::<pg_sys::TargetEntry>((*action).targetList))
+            .any(|it| (*it).resno == number);
+        Ok(has_triggers && (assigns || fdw::triggers_assign(table.oid(), &[CMD_UPDATE], &[column])))
     }
 }
 
