@@ -38,6 +38,15 @@ fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
     session.run("ALTER TABLE t SET (num_parts = 4)")?;
     dump_and_restore(&cluster, "t, r")?;
     twins.compare(&["DELETE FROM t WHERE lower(word) = 'n20'"], ROWS)?;
+    twins.create("CREATE TABLE word (name text PRIMARY KEY)", "replicated")?;
+    twins.compare(
+        &[
+            "INSERT INTO word SELECT word FROM t",
+            "ALTER TABLE t ADD FOREIGN KEY (word) REFERENCES word ON UPDATE CASCADE",
+            "UPDATE word SET name = 'Cascaded' || name WHERE name LIKE 'moved%'",
+        ],
+        ROWS,
+    )?;
     schemas_are_equal(&superusers(&cluster)?)?;
     let elsewhere = "SELECT count(*) FROM t JOIN pg_class AS c ON c.oid = t.tableoid
                      WHERE c.relname <> (shardman.get_partition_for_value('t', lower(word))).local_relname";
@@ -45,15 +54,11 @@ fn rows_are_where_their_expression_says() -> anyhow::Result<()> {
     let plan = session.rows("EXPLAIN SELECT * FROM t WHERE lower(word) = 'n7'")?;
     assert_eq!(format!("{plan:?}").matches("Scan").count(), 1, "{plan:?}");
     session.run("CREATE TABLE one (id int PRIMARY KEY, name text) WITH (distributed_by = 'lower(name)', num_parts = 1);
-                 ALTER TABLE one ADD x int UNIQUE; CREATE TABLE word (name text PRIMARY KEY) WITH (replicated)")?;
+                 ALTER TABLE one ADD x int UNIQUE")?;
     assert_eq!(session.value("SELECT pg_get_partkeydef('one'::regclass)")?, "HASH (lower(name))");
     are_refused(
         session,
         &[
-            (
-                "ALTER TABLE t ADD FOREIGN KEY (word) REFERENCES word ON UPDATE CASCADE NOT VALID",
-                "0A000",
-            ),
             ("CREATE TABLE u (a int) WITH (distributed_by = '(a + random())')", "42P17"),
             ("CREATE TABLE u (a int) WITH (distributed_by = 'a)); SELECT ((1')", "22023"),
             ("CREATE TABLE u (a int) WITH (distributed_by = 'abs(b)')", "42703"),
