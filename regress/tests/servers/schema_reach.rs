@@ -19,7 +19,7 @@ fn a_change_reaches_every_node_or_none() -> anyhow::Result<()> {
     lists(&cluster, &nodes)?;
     partitions_and_children(&nodes)?;
     foreign_keys_of_ordinary_tables(&nodes)?;
-    actions_that_would_move_rows(&nodes)?;
+    actions_that_move_rows(&nodes)?;
     objects_of_one_node(&nodes)?;
     concurrently(&nodes)?;
     rights(&cluster, &nodes)?;
@@ -186,17 +186,29 @@ fn foreign_keys_of_ordinary_tables(nodes: &[Session; 2]) -> anyhow::Result<()> {
     nodes[0].run("DROP TABLE c_column, c_table, c_alter, parent; RESET shardman.broadcast_ddl")
 }
 
-fn actions_that_would_move_rows(nodes: &[Session; 2]) -> anyhow::Result<()> {
+fn actions_that_move_rows(nodes: &[Session; 2]) -> anyhow::Result<()> {
     nodes[0].run("CREATE TABLE parent (id integer PRIMARY KEY) WITH (replicated)")?;
     let child = |action: &str| {
         format!(
             "CREATE TABLE child (id integer REFERENCES parent {action}, v integer REFERENCES parent ON DELETE SET NULL ON UPDATE CASCADE) WITH (distributed_by = 'id', num_parts = 3)"
         )
     };
-    for action in
-        ["ON DELETE SET NULL", "ON UPDATE CASCADE", "ON UPDATE SET NULL", "ON DELETE SET DEFAULT"]
-    {
-        assert_eq!(nodes[0].failure(&child(action))?.code().code(), "0A000", "{action}");
+    let (deletion, update) = ("DELETE FROM parent", "UPDATE parent SET id = id + 10");
+    // Each condition reads only the partitions to which the rows must have moved.
+    for (action, change, moved) in [
+        ("ON DELETE SET NULL", deletion, "id IS NULL"),
+        ("ON UPDATE CASCADE", update, "id IN (11, 12, 13, 14, 15, 16)"),
+        ("ON UPDATE SET NULL", update, "id IS NULL"),
+        ("ON DELETE SET DEFAULT", deletion, "id IS NULL"),
+    ] {
+        nodes[0].run(&child(action))?;
+        nodes[0].run(
+            "INSERT INTO parent SELECT generate_series(1, 6); INSERT INTO child TABLE parent",
+        )?;
+        nodes[1].run(change)?;
+        let found = nodes[0].integer(&format!("SELECT count(*) FROM child WHERE {moved}"))?;
+        assert_eq!(found, 6, "{action}");
+        nodes[0].run("DROP TABLE child; DELETE FROM parent")?;
     }
     nodes[0].run(&child("ON DELETE CASCADE"))?;
     nodes[0]
