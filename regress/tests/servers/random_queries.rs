@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use regress::random::grammar::{Comparison, Coverage, Findings, OTHER_ROLE};
+use regress::random::grammar::{Comparison, Coverage, Findings, OTHER_ROLE, SUPERUSER_OBJECTS};
 use regress::random::{constraints, explore, explore_foreign};
 use regress::{ORDINARY_ROLE, Session, Shape, TestCluster};
 
@@ -93,6 +93,9 @@ fn compare_grammar(seeds: impl Iterator<Item = u64>, statements: usize) -> anyho
     let (cluster, plain) = cluster_and_plain()?;
     for (servers, managed) in [(&cluster, "IN ROLE global"), (&plain, "")] {
         administer(servers, &format!("CREATE ROLE {OTHER_ROLE} {managed} ROLE {ORDINARY_ROLE}"))?;
+        for node in 1..=servers.count()? {
+            servers.superuser(node)?.run(SUPERUSER_OBJECTS)?;
+        }
     }
     let on = Comparison { nodes: sessions(&cluster)?, plain: plain.session(1)? };
     on.prepare()?;

@@ -11,7 +11,7 @@ const PLANNERS: [&str; 2] = ["../fdw/src/router", "../fdw/src/node_statement"];
 const CALLS: [(&str, &str); 3] =
     [("refuse(", "\""), ("not_supported(", "\""), ("debug2!(", "\"rewrite: ")];
 
-/// Guards against an older release, a damaged catalogue or a mistake of their callers, which no statement reaches.
+/// Guards against an older release, a damaged catalogue or a mistake of an earlier step, which no statement reaches.
 const GUARDS: &[&str] = &[
     "the extension here is too old to ask for the state of an aggregate",
     "the table is not partitioned by hash of columns",
@@ -22,6 +22,10 @@ const GUARDS: &[&str] = &[
     "it reads a table with ONLY",
     "it refers to a query around it",
     "its FROM contains more than tables and joins",
+    "it computes a new default value for each of its rows",
+    "its new rows are checked by a policy",
+    "it has a clause that cannot be divided among the nodes",
+    "a table whose rows are exchanged stands in it more than once",
 ];
 
 /// For each rewrite and reason, the number of statements that have reached it.

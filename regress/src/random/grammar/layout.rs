@@ -22,6 +22,12 @@ pub const OBJECTS: &str = "
     CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM pg_am; RETURN coalesce(NEW, OLD); END';
     CREATE SCHEMA tenant";
 
+/// What a superuser creates on each server: a window frame by an offset for a type that has none.
+pub const SUPERUSER_OBJECTS: &str = "
+    CREATE FUNCTION in_frame(v bool, base bool, size int, sub bool, less bool) RETURNS bool LANGUAGE sql IMMUTABLE
+        RETURN in_range(v::int, base::int, size, sub, less);
+    ALTER OPERATOR FAMILY bool_ops USING btree ADD FUNCTION 3 (bool, int) in_frame(bool, bool, int, bool, bool)";
+
 /// Drops what a layout has created.
 pub const CLEAR: &str =
     "DROP VIEW IF EXISTS v1, v2; DROP TABLE IF EXISTS t1, t2, t3, t4, odd CASCADE";
@@ -53,6 +59,7 @@ const DISTRIBUTIONS: &[&str] = &[
     "distributed_by = 'k', colocate_with = 't1', partition_by = 'id', partition_bounds = '{{minvalue,5},{5,maxvalue}}'",
     "distributed_by = 'k', num_parts = 3, partition_by = 'LIST (id)', partition_bounds = '{{1,2,101},{default}}'",
 ];
+const SPLIT: &str = "SELECT shardman.split_partition(min(part_name), 2) FROM shardman.parts WHERE rel = 't1'::regclass";
 
 /// The values of a row after its id.
 const ROW: &str = "{0|1|1|1|2|2|3|4|5|7|NULL}, {0|1|2|3|-1|NULL}, {'a'|'a'|'b'|'A'|'ab'|''|NULL}, {0|1|2.5|-3.25|NULL}, \
@@ -110,8 +117,7 @@ pub fn tables(prng: &mut Prng) -> Vec<Definition> {
             "t2" => COLOCATED.to_owned(),
             _ => (*draw.prng.pick(DISTRIBUTIONS)).to_owned(),
         };
-        let is_colocated = name == "t1" || options.starts_with(COLOCATED);
-        let key_type = if is_colocated { &colocated_type } else { "{int|bigint}" };
+        let key_type = if name == "t1" || name == "t2" { &colocated_type } else { "{int|bigint}" };
         let keys = match options.contains("partition_by") {
             true => "{|, UNIQUE (id, k)}",
             false => "{|, PRIMARY KEY (id)|, UNIQUE (id, k)|, UNIQUE (id, k)}",
@@ -145,6 +151,9 @@ pub fn tables(prng: &mut Prng) -> Vec<Definition> {
         definitions.extend(
             forms.iter().map(|form| Definition::of(draw.expand(form, KEY, &Scope::default()))),
         );
+    }
+    if draw.prng.one_in(6) {
+        definitions.push(Definition { options: SPLIT.to_owned(), ..Definition::of(String::new()) });
     }
     definitions.extend(for_rare_statements(&colocated_type));
     definitions

@@ -24,4 +24,4 @@ mod writes;
 
 pub use comparison::{Comparison, Findings};
 pub use coverage::Coverage;
-pub use layout::OTHER_ROLE;
+pub use layout::{OTHER_ROLE, SUPERUSER_OBJECTS};

@@ -31,7 +31,8 @@ const QUERIES: &[&str] = &[
     "SELECT q.v FROM (SELECT {x} AS v, sum(1 / (r.id - r.id)) FROM @ AS r GROUP BY 1) AS q",
     "SELECT r.* FROM (SELECT k, a FROM @ {UNION|UNION ALL|INTERSECT} SELECT {k|id}, a FROM @) AS r WHERE r.{k|a} {compare} {1|2|$1}",
     "SELECT r.* FROM (SELECT {|DISTINCT ON (k)} k, sum(id) OVER (PARTITION BY {k|k, a, id|a}) FROM @ ORDER BY 1, 2) AS r WHERE r.k {compare} {1|$2}",
-    "SELECT int4out(r.id) FROM @ AS r WHERE r.k = 1",
+    "SELECT {int4out(r.id)|NULL::void} FROM @ AS r WHERE r.k = 1",
+    "SELECT r.id, count(*) OVER (ORDER BY r.f RANGE {0|1} PRECEDING) FROM @ AS r WHERE {r.k = 1|true}",
     "SELECT count(*) FROM @ AS r JOIN (SELECT 1 AS k, EXISTS (SELECT max(o.a)) FROM @ AS o) AS q USING (k), t1 WHERE t1.a = r.a",
     "SELECT r.id, q.* FROM @ AS r {INNER|LEFT|RIGHT|FULL} JOIN (SELECT a, count(*) FROM @ GROUP BY a) AS q \
      {USING (a)|ON q.a = r.a AND r.a > 0|ON q.a = r.id} WHERE {r.a|q.a|r.id} {= 1|< $1|IN (0, 2)|IS NULL|IS NOT NULL}",
@@ -64,6 +65,8 @@ const WRITES: &[&str] = &[
     "MERGE INTO t2 AS r USING t1 AS o ON (r.k, r.id) = (o.k, o.id) AND r.a IN (VALUES (floor(random())), (1)) WHEN MATCHED THEN DELETE",
     "MERGE INTO t1 AS r USING (SELECT DISTINCT k FROM @) AS s ON r.k = s.k AND r.k {compare} {1|$1} \
      WHEN MATCHED THEN UPDATE SET a = (SELECT {i} % 3) WHEN NOT MATCHED THEN INSERT VALUES (100 + coalesce(s.k, 9), s.k)",
+    // PostgreSQL 15 and 16 reject this one.
+    "MERGE INTO t1 AS r USING (VALUES (1), (2)) AS s (k) ON r.k = s.k WHEN NOT MATCHED BY SOURCE AND {b} THEN DELETE",
     "INSERT INTO ruled SELECT r.id, r.k FROM @ AS r WHERE {b}",
     "DELETE FROM ruled WHERE k {compare} {1|$1}",
     "UPDATE ruled SET id = 0 WHERE k {compare} {1|$1}",
