@@ -48,6 +48,7 @@ const CASES: &[(&str, &str)] = &[
     ("ALTER TABLE t INHERIT plain", "inherit"),
     ("ALTER TABLE t SET (num_parts = 4, fillfactor = 50)", "by a statement of its own"),
     ("CREATE EXTENSION tsm_system_rows; SELECT * FROM t TABLESAMPLE system_rows (1)", "cannot take a TABLESAMPLE"),
+    ("MERGE INTO t USING r ON t.id = r.id WHEN MATCHED AND v = 1 THEN UPDATE SET (v) = (SELECT 1) WHEN MATCHED THEN UPDATE SET (v) = (SELECT 2)", "only one action of a MERGE"),
     ("CREATE RULE n AS ON INSERT TO t DO INSTEAD NOTHING", "is not supported on sharded tables"),
     ("DECLARE c CURSOR FOR SELECT * FROM t; FETCH c; DELETE FROM t WHERE CURRENT OF c", "WHERE CURRENT OF"),
     ("CREATE TABLE n (id regclass) WITH (distributed_by = 'id')", "cannot be a distribution column"),

@@ -1,4 +1,4 @@
-//! Finds a MERGE into a sharded table, says when it must write via the parent, and explains why PostgreSQL refuses it
+//! Checks a MERGE into a sharded table, says when it must write via the parent, and explains why PostgreSQL refuses it
 //! beside nodes of an earlier release.
 //!
 //! Such nodes do not support writes via the parent, and PostgreSQL merges into local partitions only. Its planner leaves
@@ -13,7 +13,8 @@ use pg::{Report, syscache};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
-use crate::catalog::{ranges, registry};
+use crate::catalog::ranges;
+use crate::tables::via_parent;
 
 /// An entry of the stack of error contexts that rewords the refusal, to be put on it while a MERGE is planned.
 pub fn context() -> pg_sys::ErrorContextCallback {
@@ -25,25 +26,39 @@ pub fn context() -> pg_sys::ErrorContextCallback {
     }
 }
 
-/// Whether a query or one of its WITH is a MERGE into a sharded table.
+/// Whether a query or one of its WITH is a MERGE into a sharded table. Refuses one that PostgreSQL would run wrongly.
 ///
 /// # Safety
 /// `query` is valid.
-pub unsafe fn is_into_sharded(query: *mut pg_sys::Query) -> Result<bool, Report> {
-    // SAFETY: the WITH queries have been analysed, and only those of the top level can write.
+pub unsafe fn check(query: *mut pg_sys::Query) -> Result<bool, Report> {
+    // SAFETY: the parts are analysed queries of `query`.
     unsafe {
-        let with =
-            cells::<pg_sys::CommonTableExpr>((*query).cteList).map(|it| (*it).ctequery.cast());
-        for part in
-            with.chain([query]).filter(|it| (**it).commandType == pg_sys::CmdType::CMD_MERGE)
-        {
-            let entry = entry_at((*part).rtable, (*part).resultRelation);
-            if registry()?.table_of((*entry).relid).is_some() {
-                return Ok(true);
-            }
-        }
+        let mut merges = via_parent::sharded_writes(query)?;
+        merges.retain(|it| (**it).commandType == pg_sys::CmdType::CMD_MERGE);
+        merges.iter().try_for_each(|it| check_multiple_assignments(&**it))?;
+        Ok(!merges.is_empty())
     }
-    Ok(false)
+}
+
+/// PostgreSQL numbers the sub-selects of `SET (…) = (SELECT …)` from 1 in each action, and its planner keeps one for each
+/// number. So all actions would assign the values of the last one.
+///
+/// SAFETY: `merge` is an analysed MERGE.
+unsafe fn check_multiple_assignments(merge: &pg_sys::Query) -> Result<(), Report> {
+    // SAFETY: the lists hold actions and target entries, of which only such sub-selects are junk.
+    let actions = unsafe {
+        cells::<pg_sys::MergeAction>(merge.mergeActionList)
+            .filter(|it| cells::<pg_sys::TargetEntry>((**it).targetList).any(|it| (*it).resjunk))
+            .count()
+    };
+    match actions {
+        0 | 1 => Ok(()),
+        _ => Err(Report::not_supported(
+            "only one action of a MERGE can have SET (...) = (SELECT ...)",
+        )
+        .detail("PostgreSQL would assign the values of the last such action in all of them.")
+        .hint("In the other actions, assign each column by a sub-select of its own.")),
+    }
 }
 
 /// Why a MERGE into a sharded table has to write via the parent, as it would fail on the nodes; `None` for any other

@@ -98,8 +98,11 @@ impl Draw<'_> {
             (rows.over(&[&rows.own[..], &source.columns].concat()), rows.over(&source.columns));
         for remaining in (0..=self.prng.below(3)).rev() {
             let (when, scope, action) = match self.prng.below(6) {
-                0 | 1 => ("MATCHED", &both, format!("UPDATE SET {}", self.assignments(&both))),
-                2 => ("MATCHED", &both, self.choose("DELETE|DELETE|DO NOTHING")),
+                // PostgreSQL mixes up the sub-selects of two actions with SET (…) = (SELECT …).
+                0 | 1 if !text.contains("UPDATE SET (") => {
+                    ("MATCHED", &both, format!("UPDATE SET {}", self.assignments(&both)))
+                }
+                0..=2 => ("MATCHED", &both, self.choose("DELETE|DELETE|DO NOTHING")),
                 _ => {
                     let fields = self.assigned_fields();
                     let (id, outputs) = (&source.columns[0].sql, self.outputs(&fields, &unmatched));
