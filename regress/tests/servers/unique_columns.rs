@@ -688,6 +688,33 @@ fn keys_follow_what_triggers_do_to_the_rows_of_their_statement() -> anyhow::Resu
             "8=1",
         ),
         ("TRUNCATE ON t", "INSERT INTO t VALUES (5, 5)", "TRUNCATE t", "5=5"),
+        // The rows' former entries are still stored when the trigger's statement ends.
+        (
+            "UPDATE ON t FOR EACH ROW WHEN (NEW.id < 30)",
+            "UPDATE t SET id = id + 10 WHERE id = NEW.id",
+            "UPDATE t SET id = id + 10",
+            "31=1 32=2 33=3",
+        ),
+        (
+            "UPDATE ON t FOR EACH ROW WHEN (NEW.u < 0)",
+            "UPDATE t SET u = OLD.u WHERE id = NEW.id",
+            "UPDATE t SET u = -u",
+            "1=1 2=2 3=3",
+        ),
+        (
+            "UPDATE ON t FOR EACH ROW WHEN (pg_trigger_depth() = 0)",
+            "UPDATE t SET id = id + 10 WHERE id = NEW.id; DELETE FROM t WHERE id = 22",
+            "UPDATE t SET id = id + 10",
+            "21=1 23=3",
+        ),
+        // The value of another row is refused at once.
+        (
+            "INSERT ON t FOR EACH ROW",
+            "FOR n IN 1..4 LOOP BEGIN UPDATE t SET u = n WHERE id = NEW.id; EXIT;
+             EXCEPTION WHEN unique_violation THEN END; END LOOP",
+            "INSERT INTO t VALUES (8, 0)",
+            "1=1 2=2 3=3 8=4",
+        ),
     ] {
         session.run(&format!(
             "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 4);
@@ -707,6 +734,26 @@ fn keys_follow_what_triggers_do_to_the_rows_of_their_statement() -> anyhow::Resu
         session.run("DROP TABLE t")?;
     }
     Ok(())
+}
+
+#[test]
+fn a_duplicate_is_refused_although_a_function_moves_its_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 16);
+         INSERT INTO t VALUES (1, 1), (2, 2);
+         CREATE FUNCTION move(int) RETURNS int LANGUAGE sql AS 'UPDATE t SET id = id + 10 WHERE id = $1 RETURNING id'",
+    )?;
+    assert_eq!(session.integer("UPDATE t SET id = 11 WHERE id = 1 RETURNING move(id)")?, 21);
+    are_refused(
+        &session,
+        &[
+            ("UPDATE t SET id = 12, u = 1 WHERE id = 2 RETURNING move(id)", "23505"),
+            ("INSERT INTO t VALUES (3, 1) RETURNING move(id)", "23505"),
+            ("INSERT INTO t VALUES (3, 1)", "23505"),
+        ],
+    )
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Flushes recorded changes to the tables of unique keys, at the end of a statement.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{CStr, CString, c_char, c_int};
 use std::rc::Rc;
 
@@ -113,18 +113,55 @@ fn write(by_key: &[Vec<Rc<Change>>]) -> Result<(), Report> {
             continue;
         };
         let (mut gone, mut come) = settle(changes.iter().map(Rc::as_ref));
+        let successors = missing::settle(key, &mut come);
+        for successor in &successors {
+            match gone.iter().position(|it| *it == successor) {
+                Some(at) => drop(gone.remove(at)),
+                None => come.push(successor),
+            }
+        }
         // An entry is stored once at most, so its other rows have not been recorded yet.
         for pair in gone.windows(2).filter(|pair| pair[0] == pair[1]) {
             missing::record(key, pair[0]);
         }
         gone.dedup();
-        come.retain(|entry| !missing::settle(key, entry));
         let names = Names::of(key);
         let _written = Written::begin(&names);
-        delete(key, &gone)?;
-        insert(key, &come)?;
+        let missed = delete(key, &gone)?;
+        insert_beside_missed(key, &come, &missed)?;
     }
     Ok(())
+}
+
+/// Inserts entries, of which some may belong to the same rows as the `missed` ones. A statement further out has yet to
+/// delete the former entries of these rows, so a conflict with one of those is left to it.
+fn insert_beside_missed(key: &Key, come: &[&Entry], missed: &[&Entry]) -> Result<(), Report> {
+    let by_value: HashMap<_, _> = missed.iter().map(|it| (&it[..key.width], *it)).collect();
+    let by_place: HashMap<_, _> = missed.iter().map(|it| (&it[key.width..], *it)).collect();
+    let mut others = Vec::new();
+    for &entry in come {
+        let (value, place) = entry.split_at(key.width);
+        let Some(former) = by_value.get(value).or_else(|| by_place.get(place)) else {
+            others.push(entry);
+            continue;
+        };
+        if run(key, Operation::InsertUnlessThere, &[entry])? == 1 {
+            continue;
+        }
+        // An equal entry is a former one, since the partition's index would have found a row that has it.
+        match by_value.contains_key(value) || is_stored(key, entry)? {
+            true => missing::add_successor(key, former, entry)?,
+            false => others.push(entry),
+        }
+    }
+    insert(key, &others)
+}
+
+/// Whether the key's table has this entry, with the same distribution columns.
+fn is_stored(key: &Key, entry: &Entry) -> Result<bool, Report> {
+    let found = run_and_take(key, Operation::Delete, &[entry], |it| queries::entries(key, it))?;
+    insert(key, &Vec::from_iter(&found))?;
+    Ok(found.contains(entry))
 }
 
 /// Inserts entries, and fails if another row has one of the values.
@@ -134,19 +171,25 @@ pub fn insert(key: &Key, come: &[&Entry]) -> Result<(), Report> {
     })
 }
 
-/// Deletes entries. Another transaction's row may become visible a moment before its entry, since the two are on
-/// different nodes. So an entry that is not found is waited for.
-fn delete(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
+/// Deletes entries, and returns those that are missing. Another transaction's row may become visible a moment before its
+/// entry, since the two are on different nodes. So an entry that is not found is waited for.
+fn delete<'a>(key: &Key, gone: &[&'a Entry]) -> Result<Vec<&'a Entry>, Report> {
     // Entries of one statement have their NULLs in the same columns.
     let mut alike: BTreeMap<Vec<bool>, Vec<&Entry>> = BTreeMap::new();
     for entry in gone {
         let nulls = entry[..key.width].iter().map(|value| *value == Value::Null).collect();
         alike.entry(nulls).or_default().push(entry);
     }
-    alike.values().try_for_each(|gone| delete_alike(key, gone))
+    let mut missed = Vec::new();
+    alike.values().try_for_each(|gone| delete_alike(key, gone, &mut missed))?;
+    Ok(missed)
 }
 
-fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
+fn delete_alike<'a>(
+    key: &Key,
+    gone: &[&'a Entry],
+    missed: &mut Vec<&'a Entry>,
+) -> Result<(), Report> {
     let most = if key.width == 1 { MAX_PARAMETERS } else { MAX_CONDITIONS };
     in_batches(gone, most, |rows| {
         let found = run_and_take(key, Operation::Delete, rows, |it| queries::entries(key, it))?;
@@ -154,27 +197,31 @@ fn delete_alike(key: &Key, gone: &[&Entry]) -> Result<(), Report> {
         let own: HashSet<_> = rows.iter().copied().collect();
         // Entries are deleted by their keys alone, so these may be of other rows.
         insert(key, &found.iter().filter(|it| !own.contains(it)).collect::<Vec<_>>())?;
-        rows.iter().filter(|row| !found.contains(**row)).try_for_each(|row| delete_one(key, row))
+        for row in rows.iter().filter(|row| !found.contains(**row)) {
+            if !delete_one(key, row)? {
+                missing::record(key, row);
+                missed.push(row);
+            }
+        }
+        Ok(())
     })
 }
 
-/// Deletes an entry that was not found as it is. If it has not been written yet, a running statement has
-/// still to record its row, and the value may be another row's until then.
-fn delete_one(key: &Key, gone: &Entry) -> Result<(), Report> {
+/// Deletes an entry that was not found as it is, and returns whether it was there. If it has not been written yet, a
+/// running statement has still to record its row, and the value may be another row's until then.
+fn delete_one(key: &Key, gone: &Entry) -> Result<bool, Report> {
     let was_free = run(key, Operation::InsertUnlessThere, &[gone])? == 1;
     let found = run_and_take(key, Operation::Delete, &[gone], |it| queries::entries(key, it))?;
     let others: Vec<_> = found.iter().filter(|it| it[key.width..] != gone[key.width..]).collect();
-    if was_free || !others.is_empty() {
-        missing::record(key, gone);
-    }
-    insert(key, &others)
+    insert(key, &others)?;
+    Ok(!was_free && others.is_empty())
 }
 
 /// Calls `run` for batches of up to `most` rows. There are few batch sizes, since each needs a plan.
-fn in_batches(
-    rows: &[&Entry],
+fn in_batches<'a>(
+    rows: &[&'a Entry],
     most: usize,
-    mut run: impl FnMut(&[&Entry]) -> Result<(), Report>,
+    mut run: impl FnMut(&[&'a Entry]) -> Result<(), Report>,
 ) -> Result<(), Report> {
     let mut rest = rows;
     for count in BATCH_SIZES.into_iter().filter(|count| *count <= most) {
