@@ -47,3 +47,19 @@ fn check_plans_warns_of_different_rows_only() -> anyhow::Result<()> {
     assert_eq!(lines_with(&cluster, "return different rows")?, 2);
     Ok(())
 }
+
+#[test]
+fn check_plans_checks_a_parallel_query_in_its_leader() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    session.run(TABLE)?;
+    session.run(
+        "SET parallel_setup_cost = 0; SET parallel_tuple_cost = 0; SET min_parallel_table_scan_size = 0;
+         SET max_parallel_workers_per_gather = 2; SET shardman.check_plans = on",
+    )?;
+    let plan = session.rows("EXPLAIN (ANALYZE) SELECT sum(k) FROM t")?;
+    assert!(format!("{plan:?}").contains("Workers Launched"), "{plan:?}");
+    assert_eq!(session.integer("SELECT sum(k) FROM t")?, 210);
+    assert_eq!(lines_with(&cluster, "return different rows")?, 0);
+    Ok(())
+}
