@@ -32,6 +32,7 @@
 /* pg/src/compat/mod.rs */
 extern Bitmapset *get_rel_all_updated_cols(PlannerInfo *, RelOptInfo *);
 extern List *RelationGetPartitionQual(Relation);
+extern PartitionKey RelationGetPartitionKey(Relation);
 extern Oid	get_partition_parent(Oid, bool);
 extern TimeoutId RegisterTimeout(TimeoutId, void (*) (void));
 extern void enable_timeout_after(TimeoutId, int);

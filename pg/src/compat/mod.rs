@@ -105,6 +105,9 @@ mod imported {
         #[link_name = "RelationGetPartitionQual"]
         pub fn get_partition_qual(relation: pgrx::pg_sys::Relation) -> *mut pgrx::pg_sys::List;
 
+        #[link_name = "RelationGetPartitionKey"]
+        pub fn partition_key(relation: pgrx::pg_sys::Relation) -> pgrx::pg_sys::PartitionKey;
+
         #[link_name = "get_partition_parent"]
         pub fn partition_parent(
             relation: pgrx::pg_sys::Oid,
@@ -226,6 +229,15 @@ pub unsafe fn are_identical(values: [pg_sys::Datum; 2], is_by_value: bool, lengt
 pub unsafe fn partition_constraint(relation: pg_sys::Relation) -> *mut pg_sys::List {
     // SAFETY: `relation` is open.
     unsafe { imported::get_partition_qual(relation) }
+}
+
+/// The partition key of a table, which the relation cache gets if it has none.
+///
+/// # Safety
+/// `relation` is open.
+pub unsafe fn partition_key(relation: pg_sys::Relation) -> pg_sys::PartitionKey {
+    // SAFETY: guarded catalogue lookup for an open relation.
+    unsafe { imported::partition_key(relation) }
 }
 
 /// The table that a partition belongs to.

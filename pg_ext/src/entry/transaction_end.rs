@@ -13,6 +13,7 @@ use pg::transaction::Subtransaction;
 use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 
 use super::hooks;
+use crate::ddl::common::cached_keys;
 use crate::ha::replicas;
 use crate::rpc::{effective_user, node_session};
 use crate::schema_change;
@@ -25,7 +26,7 @@ use crate::txn::{advisory, gate, postmaster_death, snapshot, statement_snapshot}
 type Step = unsafe fn(XactEvent::Type);
 type SubtransactionStep = unsafe fn(SubXactEvent::Type, Subtransaction);
 
-const AT_TRANSACTION: [Step; 23] = [
+const AT_TRANSACTION: [Step; 24] = [
     // Flushes what deferred triggers have recorded for unique keys, before any other step reads it.
     unique::at_transaction,
     // Flushes what was recorded for foreign keys, then checks the deferred ones on other nodes.
@@ -55,6 +56,7 @@ const AT_TRANSACTION: [Step; 23] = [
     schema_change::at_transaction,
     row_log::at_transaction,
     triggers::at_transaction,
+    cached_keys::at_transaction,
     error_context::at_transaction,
     // The effective user is reset after all work for that user.
     node_session::at_transaction,
@@ -64,7 +66,7 @@ const AT_TRANSACTION: [Step; 23] = [
     wait::before_record,
 ];
 
-const AT_SUBTRANSACTION: [SubtransactionStep; 14] = [
+const AT_SUBTRANSACTION: [SubtransactionStep; 15] = [
     snapshot::at_subtransaction,
     advisory::at_subtransaction,
     hooks::at_subtransaction,
@@ -78,6 +80,7 @@ const AT_SUBTRANSACTION: [SubtransactionStep; 14] = [
     participant::at_subtransaction,
     unique::at_subtransaction,
     references::at_subtransaction,
+    cached_keys::at_subtransaction,
     error_context::at_subtransaction,
 ];
 

@@ -1,5 +1,6 @@
 //! ALTER COLUMN TYPE of a distribution column.
 
+use anyhow::Context;
 use regress::TestCluster;
 
 use crate::twins::{Twins, are_refused, are_unsupported, dump_and_restore};
@@ -64,6 +65,40 @@ fn rows_go_to_the_partitions_of_their_converted_keys() -> anyhow::Result<()> {
         ],
         "SELECT * FROM t WHERE id IN ('3', '8', '13') ORDER BY n",
     )
+}
+
+#[test]
+fn a_key_is_the_former_one_after_a_rollback_to_a_savepoint() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (session, other) = (cluster.session(1)?, cluster.session(2)?);
+    let caught = |sql: &str| format!("DO $$BEGIN {sql}; EXCEPTION WHEN others THEN END$$");
+    let mut wrong = Vec::new();
+    for undone in [
+        caught("CREATE UNIQUE INDEX ON t (n)"),
+        caught("ALTER TABLE t ALTER id TYPE smallint"),
+        "SAVEPOINT a; ALTER TABLE t ALTER id TYPE bigint; ROLLBACK TO a".to_owned(),
+        "SAVEPOINT a; ALTER TABLE t ALTER id TYPE bigint; SAVEPOINT b; ALTER TABLE t ALTER id TYPE int; ROLLBACK TO b;
+         INSERT INTO t VALUES (5000000000, 0); ROLLBACK TO a"
+            .to_owned(),
+        "SAVEPOINT a; ALTER TABLE t ALTER id TYPE text; ROLLBACK TO a".to_owned(),
+    ] {
+        // PostgreSQL keeps the partition key of a table that is new in the transaction.
+        session.run(
+            "BEGIN; CREATE TABLE t (id int PRIMARY KEY, n int) WITH (distributed_by = 'id', num_parts = 4);
+             INSERT INTO t VALUES (0, 0), (70000, 0)",
+        )?;
+        session.run(&undone)?;
+        let found = session.run("INSERT INTO t SELECT generate_series(1, 20), 1; COMMIT").and_then(|()| {
+            let by_key = (1..=20).map(|id| other.integer(&format!("SELECT count(*) FROM t WHERE id = {id}")));
+            by_key.sum::<anyhow::Result<i64>>()
+        });
+        if !matches!(found, Ok(20)) {
+            wrong.push(format!("{undone}: {found:?}"));
+        }
+        session.run("ROLLBACK").and_then(|()| session.run("DROP TABLE IF EXISTS t")).context(wrong.join("\n"))?;
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    Ok(())
 }
 
 #[test]

@@ -16,6 +16,7 @@ use pg::strings::text_of;
 use pg::{Report, locks, session, syscache, transaction};
 use pgrx::prelude::*;
 
+use super::cached_keys;
 use super::step::{Finish, NewTable, Step};
 use crate::catalog::distribution_key::is_whole;
 use crate::catalog::enum_keys::{is_enum, label_class};
@@ -160,7 +161,7 @@ fn write_width(parent: pg_sys::Oid, width: i16) -> Result<(), Report> {
         "UPDATE pg_partitioned_table SET partnatts = $2 WHERE partrelid = $1",
         &[parent.into(), width.into()],
     )?;
-    forget_key(parent)
+    cached_keys::reload(parent)
 }
 
 /// Writes a partition key as PostgreSQL does when it creates the table.
@@ -216,35 +217,7 @@ fn write_key(parent: pg_sys::Oid, key: &[KeyColumn]) -> Result<(), Report> {
             }
         }
     }
-    forget_key(parent)
-}
-
-/// Discards a cached partition key and the partition constraints derived from it. PostgreSQL assumes that keys never
-/// change, and keeps those of open or new tables through every invalidation.
-#[allow(unsafe_code)]
-fn forget_key(parent: pg_sys::Oid) -> Result<(), Report> {
-    let partitions = queries::look_up_pinned::<Vec<pg_sys::Oid>>(
-        "SELECT ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = $1)",
-        &[parent.into()],
-    )?;
-    // SAFETY: the table exists and is locked. The key lives in a context of its own, and only this
-    // transaction can still hold it: the context goes with it.
-    unsafe {
-        let relation = pg_sys::relation_open(parent, pg_sys::NoLock as i32);
-        if !(*relation).rd_partkeycxt.is_null() {
-            pg_sys::MemoryContextSetParent(
-                (*relation).rd_partkeycxt,
-                pg_sys::TopTransactionContext,
-            );
-        }
-        (*relation).rd_partkey = std::ptr::null_mut();
-        (*relation).rd_partkeycxt = std::ptr::null_mut();
-        pg_sys::relation_close(relation, pg_sys::NoLock as i32);
-    }
-    let partitions = partitions.required("the list of partitions")?;
-    partitions.into_iter().chain([parent]).for_each(syscache::invalidate_relation);
-    transaction::next_command();
-    Ok(())
+    cached_keys::reload(parent)
 }
 
 /// Under `pg_upgrade`, runs the step that `decide` returns without the parent's partition key, if the statement needs

@@ -2,6 +2,7 @@
 
 pub mod align;
 pub mod broadcast_state;
+pub mod cached_keys;
 pub mod conversion;
 pub mod create_partitions;
 pub mod dependents;
