@@ -59,7 +59,7 @@ pub unsafe fn attach(planned: &mut PlannedStmt, query: *mut Query) {
 /// # Safety
 /// `statement` is about to start.
 pub unsafe fn query_of(statement: *mut QueryDesc) -> Option<*mut Query> {
-    // A worker gets only a part of the plan, without the query. Nor can settings be changed in parallel mode.
+    // A parallel worker has the query, but only a part of its plan. And no setting can be changed in parallel mode.
     // SAFETY: reads the state of the transaction.
     if !settings::check_plans() || unsafe { pg_sys::IsInParallelMode() } {
         return None;
