@@ -19,6 +19,7 @@ pub const OBJECTS: &str = "
     CREATE FUNCTION volatile(x bigint) RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT x FROM pg_am LIMIT 1); END';
     CREATE FUNCTION relayed(x bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS 'BEGIN RETURN volatile(x); END';
     CREATE FUNCTION negate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n := -NEW.n; RETURN NEW; END';
+    CREATE FUNCTION make_negative() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n := -abs(NEW.n); RETURN NEW; END';
     CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM pg_am; RETURN coalesce(NEW, OLD); END';
     CREATE SCHEMA tenant";
 
@@ -146,6 +147,11 @@ pub fn tables(prng: &mut Prng) -> Vec<Definition> {
         forms.extend(extras.into_iter().filter(|_| draw.prng.one_in(2)));
         if draw.prng.one_in(4) {
             let (events, rest) = draw.prng.pick(&TRIGGERS);
+            // As on every partitioned table, a row that changes its range fires the trigger twice.
+            let rest = match options.contains("partition_by") {
+                true => rest.replace("negate()", "make_negative()"),
+                false => (*rest).to_owned(),
+            };
             forms.push(format!("CREATE TRIGGER fired {events} ON {name} {rest}"));
         }
         definitions.extend(
