@@ -208,6 +208,22 @@ fn a_sort_key_over_two_tables_is_no_condition_of_a_join() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_sort_key_that_reads_a_subquery_is_no_condition_of_a_join() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (id int PRIMARY KEY, n int)", SHARDED)?;
+    twins.compare(&["INSERT INTO t SELECT generate_series(1, 12)", "ANALYZE t"], "SELECT 1")?;
+    let plan = "SET enable_hashjoin = off; SET enable_mergejoin = off; SET enable_material = off; SET enable_seqscan = off";
+    let from =
+        "(SELECT max(id) FROM t) AS x (id) LEFT JOIN (t AS y JOIN t AS z USING (id)) USING (id)";
+    twins.agree_on(&[
+        &format!("{plan}; SELECT y.id FROM {from} ORDER BY x.id + y.n"),
+        &format!("SELECT sum(x.id + y.id) FROM {from} ORDER BY 1"),
+        &format!("SELECT unnest(ARRAY[x.id, y.n]) FROM {from} ORDER BY 1"),
+    ])
+}
+
+#[test]
 fn the_output_of_exists_decides_which_query_an_aggregate_belongs_to() -> anyhow::Result<()> {
     agree(&[
         "SELECT bool_and((SELECT bool_or(EXISTS (SELECT x.id FROM u AS y WHERE y.id = t.id)) FROM u AS x)) FROM t",

@@ -74,9 +74,10 @@ unsafe extern "C-unwind" fn check_key(
     }
 }
 
-/// Whether rows may be sorted by an expression over `rel` and another table, in a join of three partitioned tables.
-/// PostgreSQL records such an expression once for each join of partitions, and may then equate the copies, which drops
-/// the rows for which it is null.
+/// Whether rows may be sorted by an expression over `rel` and a second table, while a third one is partitioned.
+/// PostgreSQL records such an expression for a partition of `rel`, and again for its join with a partition of the third
+/// table. It may then equate the copies, which drops the rows for which the expression is null, and fails for an
+/// aggregate or a set.
 ///
 /// SAFETY: `rel` is a table of `root`, which is being planned.
 #[allow(unsafe_code)]
@@ -85,19 +86,24 @@ unsafe fn is_in_shared_sort_key(root: &pg_sys::PlannerInfo, rel: &pg_sys::RelOpt
     unsafe {
         let all =
             std::slice::from_raw_parts(root.simple_rel_array, root.simple_rel_array_size as usize);
-        let tables = || {
+        let others = || {
             all.iter()
                 .filter_map(|it| it.as_ref())
                 .filter(|it| it.reloptkind == pg_sys::RelOptKind::RELOPT_BASEREL)
+                .filter(|it| it.relid != rel.relid)
         };
         // A class with sources comes from equalities, which reject nulls anyway.
         let is_shared_key = |class: &pg_sys::EquivalenceClass| {
             let reads =
                 |table: &pg_sys::RelOptInfo| pg_sys::bms_overlap(class.ec_relids, table.relids);
-            class.ec_sources.is_null() && reads(rel) && tables().filter(|it| reads(it)).count() > 1
+            let has_third = |second: &pg_sys::RelOptInfo| {
+                others().any(|it| it.nparts > 0 && it.relid != second.relid)
+            };
+            class.ec_sources.is_null()
+                && reads(rel)
+                && others().any(|it| reads(it) && has_third(it))
         };
         cells::<pg_sys::EquivalenceClass>(root.eq_classes).any(|it| is_shared_key(&*it))
-            && tables().filter(|it| it.nparts > 0).count() > 2
     }
 }
 
