@@ -26,6 +26,7 @@ const OWN_SWITCHES: &[&str] = &[
 /// Tables without statistics make estimates so high that JIT would take most of the time.
 const ON_BOTH: &str = "RESET ROLE; RESET ALL; SET statement_timeout = '50s'; SET jit = off; \
  SET datestyle = 'SQL, DMY'; SET search_path = public, tenant";
+const TIMED_OUT: &str = "57014";
 
 /// What has come of the statements so far.
 #[derive(Default)]
@@ -196,7 +197,11 @@ impl Comparison {
                         Verdict::Different(other, shown) if other == code => Ok(Some(shown)),
                         _ => Ok(None),
                     };
-                    let (marked, shown) = smallest(marked, shown, |it| shrunk(it), still_differs)?;
+                    let (marked, shown) = match code.as_deref() {
+                        // Each attempt to shrink such a statement might wait for the timeout again.
+                        Some(TIMED_OUT) => (marked, shown),
+                        _ => smallest(marked, shown, |it| shrunk(it), still_differs)?,
+                    };
                     findings.report(&format!(
                         "{}-- statement\n{};\n{shown}",
                         place(),
