@@ -61,5 +61,10 @@ fn check_plans_checks_a_parallel_query_in_its_leader() -> anyhow::Result<()> {
     assert!(format!("{plan:?}").contains("Workers Launched"), "{plan:?}");
     assert_eq!(session.integer("SELECT sum(k) FROM t")?, 210);
     assert_eq!(lines_with(&cluster, "return different rows")?, 0);
+    // The setting's value stands for a wrong answer of one of the plans.
+    let differs = "SELECT sum(k), current_setting('shardman.enable_router') FROM t";
+    let plan = session.rows(&format!("EXPLAIN (ANALYZE) {differs}"))?;
+    assert!(format!("{plan:?}").contains("Workers Launched"), "{plan:?}");
+    assert_eq!(lines_with(&cluster, "return different rows")?, 1);
     Ok(())
 }
