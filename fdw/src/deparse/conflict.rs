@@ -18,6 +18,7 @@ use pgrx::pg_sys::{self, Node, NodeTag};
 
 use super::Parameters;
 use super::casts::show_casts;
+use super::parameters::typed_as_base;
 use crate::placement::Placement;
 use crate::shippable::{NotShippable, is_shippable_grouped};
 use crate::types::{TransmissionModes, is_builtin};
@@ -234,6 +235,9 @@ impl Printer<'_> {
                 let both = pg_sys::bms_add_member(pg_sys::bms_make_singleton(1), 2);
                 is_shippable_grouped(copy, both, self.there)?;
             }
+            let copy = replace_nodes(copy, |node, tag| {
+                (tag == NodeTag::T_Param).then(|| typed_as_base(node))
+            });
             show_casts(copy);
             Ok(printed(|| pg_sys::deparse_expression(copy, self.context, true, false)))
         }

@@ -69,13 +69,15 @@ impl Parameters {
                 NodeTag::T_OpExpr | NodeTag::T_ScalarArrayOpExpr if self.takes_constants => {
                     replace_children(expression, |arguments| self.operands(arguments.cast()).cast())
                 }
-                NodeTag::T_Var if !is_read(expression.cast()) => self.value(expression),
+                NodeTag::T_Var if !is_read(expression.cast()) => {
+                    typed_as_base(self.value(expression))
+                }
                 _ => without_domain_check(replace_children(expression, |child| self.number(child))),
             }
         }
     }
 
-    /// The `$n` that stands for the value of a whole expression.
+    /// The `$n` that stands for the value of a whole expression. Within a larger one it has to be [`typed`].
     ///
     /// # Safety
     /// `expression` is a valid expression tree without columns.
@@ -167,6 +169,22 @@ pub unsafe fn typed(parameter: *mut Node) -> *mut Node {
         (*cast).relabelformat = pg_sys::CoercionForm::COERCE_EXPLICIT_CAST;
         (*cast).location = -1;
         cast.cast()
+    }
+}
+
+/// Like [`typed`], with the base type in place of a domain, which the value need not satisfy if it comes from a row.
+///
+/// # Safety
+/// `parameter` is a valid Param.
+pub unsafe fn typed_as_base(parameter: *mut Node) -> *mut Node {
+    // SAFETY: `typed` returns its argument, or a new RelabelType.
+    unsafe {
+        let node = typed(parameter);
+        if node != parameter {
+            let cast = &mut *node.cast::<pg_sys::RelabelType>();
+            cast.resulttype = base_type(cast.resulttype, -1).0;
+        }
+        node
     }
 }
 

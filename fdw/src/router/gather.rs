@@ -23,7 +23,7 @@ use super::drawn::draw_with_source;
 use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
 use super::rows::{put_subquery, select_from};
-use crate::shippable::has_cast_function;
+use crate::shippable::{has_cast_function, is_typing_known};
 use crate::types::{find_within, is_builtin};
 
 /// The number of the first array parameter. A client's parameters end at 65535, the protocol's limit.
@@ -98,7 +98,9 @@ pub unsafe fn put_apart(
             let is_read = read.contains(&number);
             columns.push(if is_read { Column::of(value)? } else { Column::unread() });
         }
-        if columns.is_empty() {
+        if columns.is_empty()
+            || !columns.iter().all(|it| is_typing_known(it.kind, it.collation, query))
+        {
             return None;
         }
         // At least one array is needed to give the number of rows.

@@ -4,10 +4,13 @@
 
 use cluster::identifier;
 use pg::compat;
+use pg::lists::cells;
 use pg::strings::text_of;
-use pg::walk::{Step, walk_expression};
+use pg::walk::{Step, for_each_query, walk_expression};
+use pgrx::PgRelation;
 use pgrx::pg_sys::{self, Node, NodeTag, Oid};
 
+use crate::cluster_map;
 use crate::options;
 use crate::placement::Placement;
 use crate::types::{base_type, is_builtin};
@@ -42,16 +45,22 @@ pub fn may_name(class: Oid, object: Oid) -> bool {
 }
 
 /// Whether an object of the catalogue `class` is on every node because columns that the expression
-/// reads are: it is the type of one, or of the same extension.
+/// reads are: it is the type of one, or of the same extension. Only columns count for which `is_there` holds.
 ///
 /// # Safety
 /// `expression` is valid.
-pub unsafe fn comes_with_columns(class: Oid, object: Oid, expression: *mut Node) -> bool {
+pub unsafe fn comes_with_columns(
+    class: Oid,
+    object: Oid,
+    expression: *mut Node,
+    is_there: impl Fn(&pg_sys::Var) -> bool,
+) -> bool {
     let mut types: Vec<Oid> = Vec::new();
     // SAFETY: `expression` is valid; casts follow the tags.
     unsafe {
         walk_expression(expression, |node, tag| {
-            types.extend((tag == NodeTag::T_Var).then(|| pg_sys::exprType(node)));
+            let counts = tag == NodeTag::T_Var && is_there(&*node.cast());
+            types.extend(counts.then(|| pg_sys::exprType(node)));
             Step::Enter
         });
         let parts = |whole: Oid| {
@@ -76,6 +85,47 @@ pub unsafe fn comes_with_columns(class: Oid, object: Oid, expression: *mut Node)
                 pg_sys::getExtensionOfObject(pg_sys::TypeRelationId, *kind) == extension
             })
     }
+}
+
+/// Whether other nodes can be told to give a value this type and collation, although it may come from a table or an
+/// expression of this node alone.
+///
+/// # Safety
+/// `query` is valid, and its relations are locked.
+pub unsafe fn is_typing_known(kind: Oid, collation: Oid, query: *mut pg_sys::Query) -> bool {
+    let is_own_collation = collation.to_u32() >= pg_sys::FirstNormalObjectId;
+    if is_builtin(kind) && !is_own_collation {
+        return true;
+    }
+    let Some(map) = cluster_map::map() else { return false };
+    // An error of the shard map is for the general plan to report.
+    let is_managed = |table: Oid| {
+        matches!(map.colocation_group(table), Ok(Some(_)))
+            || matches!(map.is_replicated(table), Ok(true))
+    };
+    let (mut types, mut collations) = (Vec::new(), Vec::new());
+    // SAFETY: range tables hold entries, and a table's descriptor is read while it is open.
+    unsafe {
+        for_each_query(query, |level| {
+            for entry in cells::<pg_sys::RangeTblEntry>((*level).rtable) {
+                if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION && is_managed((*entry).relid) {
+                    let table = PgRelation::open((*entry).relid);
+                    for column in
+                        compat::attributes(table.rd_att).iter().filter(|it| !it.attisdropped)
+                    {
+                        types.push(base_type(column.atttypid, -1).0);
+                        collations.push(column.attcollation);
+                    }
+                }
+            }
+        });
+    }
+    let class = pg_sys::TypeRelationId;
+    let has_type = || types.contains(&kind) || map.is_agreed_on(class, kind);
+    let has_collation =
+        || collations.contains(&collation) && may_name(pg_sys::CollationRelationId, collation);
+    (is_builtin(kind) || may_name(class, kind) && has_type())
+        && (!is_own_collation || has_collation())
 }
 
 /// The names in the option's value, separated by commas, quoted like identifiers

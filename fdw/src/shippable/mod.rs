@@ -12,6 +12,7 @@ mod walker;
 
 pub use aggregate::{StateForm, is_extreme, state_form, transition};
 pub use collation::loses_collation;
+pub use extensions::is_typing_known;
 pub use stable::mixes_forms;
 
 pub use effects::{is_users_volatile, may_run_sub_select, sees_inserted_rows};

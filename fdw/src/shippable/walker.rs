@@ -382,10 +382,17 @@ impl Walker {
         let is_ours = v.varno > 0 && unsafe { pg_sys::bms_is_member(v.varno, self.relids) };
         if !is_ours && self.takes_outer_columns && v.varno > 0 && v.varlevelsup == 0 {
             // A whole row has no place on the wire as a parameter.
-            return match v.varattno {
-                0 => no("it refers to a whole row of another relation"),
-                _ => Ok(Collation::of_outside(v.varcollid)),
+            if v.varattno == 0 {
+                return no("it refers to a whole row of another relation");
+            }
+            let parameter = pg_sys::Param {
+                paramkind: pg_sys::ParamKind::PARAM_EXEC,
+                paramtype: v.vartype,
+                paramcollid: v.varcollid,
+                ..Default::default()
             };
+            // SAFETY: the Param lives until the call returns.
+            return unsafe { self.parameter(&parameter, true) };
         }
         let is_around = self.takes_queries && v.varlevelsup > 0 && v.varattno > 0;
         if is_around {
@@ -488,11 +495,16 @@ impl Walker {
     /// Whether an object of the catalogue `class` means the same there.
     fn is_known(&self, class: pg_sys::Oid, object: pg_sys::Oid) -> bool {
         let is_agreed = || cluster_map::map().is_some_and(|map| map.is_agreed_on(class, object));
+        // Another relation may be a table of this node alone, and so may the types of its columns.
+        let is_there = |column: &pg_sys::Var| {
+            // SAFETY: a valid set.
+            !self.takes_outer_columns || unsafe { pg_sys::bms_is_member(column.varno, self.relids) }
+        };
         is_known_there(class, object, self.there)
             || matches!(self.there, Placement::Node(_))
                 && may_name(class, object)
                 // SAFETY: the expression that is being looked at.
-                && (unsafe { comes_with_columns(class, object, self.whole.get()) } || is_agreed())
+                && (unsafe { comes_with_columns(class, object, self.whole.get(), is_there) } || is_agreed())
     }
 
     fn function(&self, oid: pg_sys::Oid) -> Result<(), NotShippable> {

@@ -84,6 +84,7 @@ mod other_nodes_rows;
 mod outdated_snapshots;
 mod own_triggers;
 mod parallel_workers;
+mod parameter_types;
 mod plain_statements;
 mod policies;
 mod portable;

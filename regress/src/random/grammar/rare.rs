@@ -19,6 +19,8 @@ const QUERIES: &[&str] = &[
     "SELECT count(*), min(r.id) FROM @ AS r JOIN odd USING (k) WHERE {k = 1|true} GROUP BY odd.word",
     "SELECT sum({i}) OVER w, rank() OVER (w ORDER BY {x}) FROM @ AS r WHERE {b} WINDOW w AS (PARTITION BY {key})",
     "SELECT r.id, v.* FROM @ AS r, (VALUES ('low'::level), ('high')) AS v WHERE {r.k = 1|true} AND {b}",
+    "SELECT r.id, v.* FROM (VALUES ('low'::level, 'high'::level), ('high', NULL)) AS v (x, y) {LEFT|INNER} JOIN @ AS r \
+     ON {v.x < v.y|ARRAY[v.x] > ARRAY[v.y]|CASE WHEN r.f THEN v.x ELSE v.y END < v.y} OR r.k = 1",
     "SELECT r.id, v.* FROM @ AS r, LATERAL (VALUES (volatile(1)), ({i})) AS v WHERE {r.k = 1|true}",
     "SELECT max(q.name) FROM (SELECT k, current_user::text || {t} AS name FROM @ AS r) AS q WHERE {k = 1|true}",
     "SELECT r.a + opaque(1), count(*) FROM @ AS r WHERE {r.k = 1|true} GROUP BY ROLLUP (r.a + opaque(1))",
