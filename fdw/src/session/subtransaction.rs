@@ -12,6 +12,8 @@ use crate::transport::{Interrupts, Ticket, cancel_until};
 
 /// How long a session that may only be sending rows gets to finish.
 const GRACE: Duration = Duration::from_millis(200);
+/// How long a cancel waits for requests from before its savepoint, such as that of an open cursor for its next rows.
+const OUTER_GRACE: Duration = Duration::from_secs(3);
 /// How long a cancelled or rolled-back session may take to answer.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -80,19 +82,21 @@ pub fn after_abort() -> Result<(), Error> {
 
 /// Waits, ignoring interrupts, until a session has no pending reply. Its request is cancelled at `cancel_at`, or at
 /// once if a wait for it was interrupted. A session that still does not answer is given up. Requests before `outer`
-/// should not be cancelled: they get [`ROLLBACK_TIMEOUT`], and the grace period restarts after them.
+/// should not be cancelled, since that fails the whole transaction: they get [`ROLLBACK_TIMEOUT`], or [`OUTER_GRACE`]
+/// after an interrupt, and the grace period restarts after them.
 pub fn quiesce(slot: &Rc<Slot>, cancel_at: Instant, outer: Option<Ticket>) -> Result<(), Error> {
     let mut session = slot.lease()?;
     if !session.connection.is_busy() || session.connection.lost().is_some() {
         return Ok(());
     }
     let interrupted = std::mem::take(&mut session.interrupted);
+    let deadline =
+        if interrupted { cancel_at + OUTER_GRACE } else { Instant::now() + ROLLBACK_TIMEOUT };
     let mut cancel_at = if interrupted { Instant::now() } else { cancel_at };
     let connection = &mut session.connection;
     if let Some(outer) = outer
-        && !interrupted
+        && (!interrupted || connection.is_busy_before(outer))
     {
-        let deadline = Instant::now() + ROLLBACK_TIMEOUT;
         // Its failure shows in the next wait.
         let _ = connection.wait_for_all_before(outer, Some(deadline), Interrupts::Ignore);
         cancel_at = cancel_at.max(Instant::now() + GRACE);

@@ -417,7 +417,12 @@ impl Connection {
         deadline: Option<Instant>,
         interrupts: Interrupts,
     ) -> Result<(), Stop> {
-        self.wait_until(deadline, interrupts, |c| c.owed.front().is_none_or(|o| o.ticket >= ticket))
+        self.wait_until(deadline, interrupts, |c| !c.is_busy_before(ticket))
+    }
+
+    /// Whether a request that is older than `ticket` has not been answered.
+    pub fn is_busy_before(&self, ticket: Ticket) -> bool {
+        self.owed.front().is_some_and(|it| it.ticket < ticket)
     }
 
     fn wait_until(

@@ -86,6 +86,30 @@ fn cursors_that_are_half_read_outlive_savepoints_rolled_back_around_their_readin
 }
 
 #[test]
+fn a_timeout_within_a_savepoint_spares_the_request_of_an_open_cursor() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION slowly(seconds float) RETURNS bool IMMUTABLE LANGUAGE plpgsql
+             AS 'BEGIN RETURN pg_sleep(seconds) IS NOT NULL; END';
+         CREATE TABLE t (id int, seconds float) WITH (distributed_by = 'id', num_parts = 2)",
+    )?;
+    let (here, there) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 2)?);
+    session.run(&format!("INSERT INTO t VALUES ({here}, 0), ({there}, 0.5)"))?;
+    session.run("BEGIN; DECLARE c NO SCROLL CURSOR FOR SELECT id FROM t WHERE slowly(seconds)")?;
+    assert_eq!(session.rows("FETCH 1 FROM c")?.len(), 1);
+    session.run("SAVEPOINT s")?;
+    let error = session.failure(
+        "SET LOCAL statement_timeout = 50; SELECT pg_sleep(60) FROM (SELECT max(id) FROM t) AS m",
+    )?;
+    assert_eq!(error.code().code(), "57014");
+    session.run("ROLLBACK TO s")?;
+    assert_eq!(session.rows("FETCH ALL FROM c")?.len(), 1);
+    session.run("COMMIT")
+}
+
+#[test]
 fn a_hundred_cursors_read_in_turn_on_one_connection_each_bring_their_own_rows() -> anyhow::Result<()>
 {
     let (_cluster, session) = two_nodes()?;
