@@ -4,13 +4,14 @@
 use std::ptr::null_mut;
 
 use pg::lists::cells;
-use pg::nodes::{is_parameter, make_node, parameter, type_of};
+use pg::nodes::{is_parameter, make_node, parameter, read_as_base_type, type_of};
 use pg::walk::{Step, any, replace_in_query, walk_tree};
 use pgrx::pg_sys::{self, Node, NodeTag, Query, SubLink, SubLinkType};
 
 use super::gathered::Gathered;
 use super::lists::{LONG, OF_MANY};
 use super::query_checks::can_be_pulled_up;
+use crate::types::has_checked_elements;
 
 /// Takes away what `EXISTS (SELECT …)` selects: nothing reads it.
 ///
@@ -63,18 +64,28 @@ impl Selects {
         unsafe {
             let flags = pg_sys::QTW_IGNORE_RT_SUBQUERIES | pg_sys::QTW_IGNORE_CTE_SUBQUERIES;
             let flags = flags | pg_sys::QTW_IGNORE_JOINALIASES;
+            let mut base_operand = None;
             let query = replace_in_query(query, flags, &mut |node, tag| match tag {
                 NodeTag::T_SubLink => {
                     let link: *mut SubLink = node.cast();
                     let (_, rows) =
                         self.wanted.iter().find(|it| it.0.cast() == (*link).subselect)?;
+                    // An empty sub-select gives a null, which a cast to its domain on another node may reject.
+                    if base_operand != Some(node)
+                        && pg_sys::DomainHasConstraints(pg_sys::exprType(node))
+                    {
+                        return None;
+                    }
                     self.value_of(link, *rows)
                 }
                 // A sub-select inside these nodes might never be evaluated.
                 NodeTag::T_Query | NodeTag::T_CaseExpr | NodeTag::T_CoalesceExpr => {
                     Some(pg_sys::copyObjectImpl(node.cast()).cast())
                 }
-                _ => None,
+                _ => {
+                    base_operand = read_as_base_type(node).or(base_operand);
+                    None
+                }
             });
             (self.links.len() == self.wanted.len()).then_some(query)
         }
@@ -87,7 +98,7 @@ impl Selects {
             match (*link).subLinkType {
                 SubLinkType::EXPR_SUBLINK
                 | SubLinkType::ARRAY_SUBLINK
-                | SubLinkType::EXISTS_SUBLINK => Some(self.parameter(link)),
+                | SubLinkType::EXISTS_SUBLINK => self.parameter(link),
                 SubLinkType::ANY_SUBLINK => {
                     // One column, compared by one operator.
                     let test: *mut pg_sys::OpExpr = (*link).testexpr.cast();
@@ -114,7 +125,7 @@ impl Selects {
                     (*any).location = if rows > LONG as f64 { OF_MANY } else { -1 };
                     let left = pg_sys::copyObjectImpl(left.cast());
                     (*any).args = pg_sys::lappend(null_mut(), left);
-                    (*any).args = pg_sys::lappend((*any).args, self.parameter(list).cast());
+                    (*any).args = pg_sys::lappend((*any).args, self.parameter(list)?.cast());
                     Some(any.cast())
                 }
                 _ => None,
@@ -122,11 +133,14 @@ impl Selects {
         }
     }
 
-    /// A parameter, and `SELECT (sub-select)` as its source.
-    unsafe fn parameter(&mut self, link: *mut SubLink) -> *mut Node {
+    /// A parameter, and `SELECT (sub-select)` as its source; `None` if the value cannot be sent.
+    unsafe fn parameter(&mut self, link: *mut SubLink) -> Option<*mut Node> {
         // SAFETY: `link` is a valid sub-select, and the other nodes are allocated here.
         unsafe {
             let value: *mut Node = link.cast();
+            if has_checked_elements(pg_sys::exprType(value)) {
+                return None;
+            }
             let parameter = parameter(self.first, type_of(value));
             self.links.push((self.first, value));
             self.first += 1;
@@ -139,7 +153,7 @@ impl Selects {
                 pg_sys::makeTargetEntry(value.cast(), 1, c"value".as_ptr().cast_mut(), false);
             (*select).targetList = pg_sys::lappend(null_mut(), output.cast());
             self.sources.push(select);
-            parameter.cast()
+            Some(parameter.cast())
         }
     }
 }

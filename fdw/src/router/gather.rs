@@ -24,7 +24,7 @@ use super::levels::Levels;
 use super::merge::{actions, add_output, source_of};
 use super::rows::{put_subquery, select_from};
 use crate::shippable::{has_cast_function, is_typing_known};
-use crate::types::{find_within, is_builtin};
+use crate::types::{find_within, has_checked_elements, is_builtin};
 
 /// The number of the first array parameter. A client's parameters end at 65535, the protocol's limit.
 pub const FIRST: i32 = 1 << 20;
@@ -199,7 +199,11 @@ impl Column {
             let loses_nulls = own == pg_sys::InvalidOid && !pg_sys::Array_nulls;
             let is_cast = has_cast_function(kind, pg_sys::TEXTOID)
                 || has_cast_function(pg_sys::TEXTOID, kind);
-            if loses_nulls || is_cast || !is_same_text_everywhere(kind) {
+            if loses_nulls
+                || is_cast
+                || has_checked_elements(kind)
+                || !is_same_text_everywhere(kind)
+            {
                 return None;
             }
             let is_float = |it| matches!(it, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID);

@@ -17,7 +17,7 @@ use super::stable::{is_same_everywhere, prints};
 use super::values::differs_there;
 use crate::cluster_map;
 use crate::placement::Placement;
-use crate::types::{base_type, is_builtin};
+use crate::types::{base_type, has_checked_elements, is_builtin};
 
 /// Why an expression stays here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -462,7 +462,8 @@ impl Walker {
         }
         // An outer join or an empty sub-select makes a null that the domain may not allow.
         let is_from_rows = p.paramkind == pg_sys::ParamKind::PARAM_EXEC;
-        if is_from_rows && !is_base_value && base_type(p.paramtype, -1).0 != p.paramtype {
+        let is_checked = || !is_base_value && base_type(p.paramtype, -1).0 != p.paramtype;
+        if is_from_rows && (is_checked() || has_checked_elements(p.paramtype)) {
             return no("it contains a value of a domain, which would be checked again there");
         }
         Ok(if is_lost(p) { Collation::Unsafe } else { Collation::of_outside(p.paramcollid) })

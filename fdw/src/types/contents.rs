@@ -59,6 +59,19 @@ pub(super) fn has_domain(type_oid: pg_sys::Oid) -> bool {
             || parts_of(type_oid).into_iter().flatten().any(has_domain))
 }
 
+/// Whether a type is an array of a domain with constraints. Another node would check the elements again, and an outer
+/// join makes nulls that they may not allow.
+#[allow(unsafe_code)]
+pub fn has_checked_elements(type_oid: pg_sys::Oid) -> bool {
+    if is_builtin(type_oid) {
+        return false;
+    }
+    let element = syscache::element_type(base_type(type_oid, -1).0);
+    // SAFETY: a guarded lookup of a type that exists; it returns false for one that is no domain.
+    element != pg_sys::InvalidOid
+        && (unsafe { pg_sys::DomainHasConstraints(element) } || has_checked_elements(element))
+}
+
 /// The types of the elements, bounds or fields of a type that is no domain; `None` for a scalar one.
 #[allow(unsafe_code)]
 fn parts_of(base: pg_sys::Oid) -> Option<Vec<pg_sys::Oid>> {

@@ -11,7 +11,10 @@ mod stored;
 mod transmission;
 mod writer;
 
-pub use contents::{all_within, find_inconsistent_hash, find_within, has_names, is_stored_as_oid};
+pub use contents::{
+    all_within, find_inconsistent_hash, find_within, has_checked_elements, has_names,
+    is_stored_as_oid,
+};
 pub use encoding::EncodingGuard;
 pub use equality::equality_operator;
 pub use format::{Format, base_type, is_builtin, names_an_object, wire_format};

@@ -68,6 +68,32 @@ fn other_nodes_need_not_know_the_types_of_an_ordinary_table() -> anyhow::Result<
 }
 
 #[test]
+fn an_array_of_a_domain_may_hold_the_nulls_of_an_outer_join() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let twins = tasks(&cluster)?;
+    twins.create(
+        "CREATE TABLE o (id int, v public.given)",
+        "distributed_by = 'id', num_parts = 3",
+    )?;
+    twins.compare(&["INSERT INTO o VALUES (1, 1), (2, 2); ANALYZE o"], "SELECT")?;
+    let rows = "FROM t LEFT JOIN o USING (id) WHERE id < 5";
+    let queries = [
+        format!("SELECT id FROM o WHERE v = ANY (ARRAY(SELECT v {rows}))"),
+        "SELECT id FROM t WHERE n = ANY (ARRAY[(SELECT min(v)::public.given FROM o), (SELECT v FROM o WHERE id = 9)])".to_owned(),
+        format!("SELECT id FROM t WHERE n = cardinality((SELECT array_agg(v) {rows}))"),
+        format!(
+            "WITH q AS MATERIALIZED (SELECT id, array_agg(v) AS z {rows} GROUP BY 1)
+             SELECT t.id, z FROM t JOIN q ON q.id = t.id AND cardinality(z) < n"
+        ),
+    ];
+    for node_statements in ["on", "off"] {
+        twins.agree_on(&[&format!("SET shardman.enable_node_statements = {node_statements}")])?;
+        twins.agree_on(&queries.each_ref().map(String::as_str))?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_parameter_of_an_upsert_keeps_its_type() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let twins = tasks(&cluster)?;
