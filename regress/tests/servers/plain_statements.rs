@@ -117,6 +117,14 @@ fn merge_inserts_into_a_partition_that_its_condition_excludes() -> anyhow::Resul
              WHEN MATCHED THEN UPDATE SET n = (SELECT t.n + s) WHEN NOT MATCHED THEN INSERT VALUES (s, 0)",
             "MERGE INTO m USING (VALUES (1), (7)) AS s (n) ON m.k = 1 AND m.n = s.n AND m.n < 5
              WHEN MATCHED THEN UPDATE SET v = (SELECT m.v + s.n) WHEN NOT MATCHED THEN INSERT VALUES (1, s.n, 0)",
+            "MERGE INTO m USING generate_series(1, 1) AS s ON k = s AND n < 5
+             WHEN MATCHED THEN UPDATE SET n = 9, v = (SELECT v + s)",
+            "MERGE INTO m USING (SELECT s, (SELECT -s) AS minus FROM generate_series(1, 1) AS s) AS s ON k = 1 AND n > 8
+             WHEN MATCHED THEN UPDATE SET n = 1, v = minus",
+            "MERGE INTO m USING (VALUES (2 IN (SELECT generate_series(1, 2)))) AS s (b) ON k = 1 AND n < 5
+             WHEN MATCHED THEN UPDATE SET n = 9, v = b::int",
+            "MERGE INTO t USING generate_series(21, 30) AS s ON k = s AND k = 1
+             WHEN MATCHED THEN UPDATE SET n = (SELECT 5) WHEN NOT MATCHED THEN INSERT VALUES (s, 0)",
         ],
         "SELECT k, n, 0 FROM t UNION ALL TABLE m ORDER BY 1, 2, 3",
     )
@@ -137,7 +145,9 @@ fn a_sub_select_in_merge_takes_no_trigger_from_a_row_that_changes_its_range() ->
              WHEN MATCHED THEN UPDATE SET n = 9, v = (SELECT 1) WHEN NOT MATCHED THEN INSERT VALUES (s, 1, 0)",
     )?;
     assert_eq!(session.integer("SELECT count(*) FROM m WHERE (n, v) = (9, 7)")?, 8);
-    Ok(())
+    let correlated = "MERGE INTO m USING generate_series(1, 8) AS s ON k = s AND n > 5
+        WHEN MATCHED THEN UPDATE SET n = 1, v = (SELECT s)";
+    are_refused(&session, &[(correlated, "0A000")])
 }
 
 #[test]

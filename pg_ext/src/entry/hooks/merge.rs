@@ -9,12 +9,13 @@ use std::ffi::c_void;
 
 use pg::compat::raw;
 use pg::lists::{cells, entry_at};
+use pg::walk::{Step, for_each_query, walk_expression};
 use pg::{Report, syscache};
 use pgrx::PgRelation;
+use pgrx::pg_sys::NodeTag;
 use pgrx::prelude::*;
 
 use crate::catalog::ranges;
-use crate::tables::via_parent;
 
 /// An entry of the stack of error contexts that rewords the refusal, to be put on it while a MERGE is planned.
 pub fn context() -> pg_sys::ErrorContextCallback {
@@ -26,17 +27,17 @@ pub fn context() -> pg_sys::ErrorContextCallback {
     }
 }
 
-/// Whether a query or one of its WITH is a MERGE into a sharded table. Refuses one that PostgreSQL would run wrongly.
+/// Whether one of a statement's writes of sharded tables is a MERGE. Refuses one that PostgreSQL would run wrongly.
 ///
 /// # Safety
-/// `query` is valid.
-pub unsafe fn check(query: *mut pg_sys::Query) -> Result<bool, Report> {
-    // SAFETY: the parts are analysed queries of `query`.
+/// `writes` are analysed queries.
+pub unsafe fn check(writes: &[*mut pg_sys::Query]) -> Result<bool, Report> {
+    // SAFETY: `writes` are analysed queries.
     unsafe {
-        let mut merges = via_parent::sharded_writes(query)?;
-        merges.retain(|it| (**it).commandType == pg_sys::CmdType::CMD_MERGE);
-        merges.iter().try_for_each(|it| check_multiple_assignments(&**it))?;
-        Ok(!merges.is_empty())
+        let merges =
+            || writes.iter().filter(|it| (***it).commandType == pg_sys::CmdType::CMD_MERGE);
+        merges().try_for_each(|it| check_multiple_assignments(&**it))?;
+        Ok(merges().next().is_some())
     }
 }
 
@@ -62,7 +63,7 @@ unsafe fn check_multiple_assignments(merge: &pg_sys::Query) -> Result<(), Report
 }
 
 /// Why a MERGE into a sharded table has to write via the parent, as it would fail on the nodes; `None` for any other
-/// statement.
+/// statement. Refuses one that can run neither way.
 ///
 /// # Safety
 /// `query` is valid, and its relations are locked.
@@ -74,54 +75,88 @@ pub unsafe fn why_via_parent(query: *mut pg_sys::Query) -> Result<Option<&'stati
             return Ok(None);
         }
         let actions = || cells::<pg_sys::MergeAction>((*query).mergeActionList).map(|it| &*it);
-        // PostgreSQL cannot set this action up for a partition that the condition excludes and an insertion reaches.
-        let assigns_sub_select = |action: &pg_sys::MergeAction| {
-            action.commandType == CMD_UPDATE
-                && pg_sys::checkExprHasSubLink(action.targetList.cast())
-        };
         let table = PgRelation::open((*entry_at((*query).rtable, (*query).resultRelation)).relid);
+        let moves_rows = may_change_range(&*query, &table)?;
+        // PostgreSQL cannot set up such an action for a partition that the condition excludes and a new row reaches.
+        let lacks_subplan = (moves_rows || actions().any(|it| it.commandType == CMD_INSERT))
+            && actions().any(|it| it.commandType == CMD_UPDATE && needs_subplan(query, it));
+        // A write via the parent would not fire these triggers for a row that changes its range.
+        if moves_rows && table.trigdesc.as_ref().is_some_and(fires_for_a_move) {
+            return if lacks_subplan { Err(cannot_move(&table)) } else { Ok(None) };
+        }
         let fires_here = |action: &pg_sys::MergeAction| {
             action.commandType != CMD_NOTHING
                 && fdw::fire_before(table.trigdesc, action.commandType)
         };
-        let reason = if actions().any(assigns_sub_select)
-            && actions().any(|it| it.commandType == CMD_INSERT)
-        {
-            "it inserts rows, and updates others by a sub-select"
+        Ok(if lacks_subplan {
+            Some("it inserts or moves rows, and updates others by a sub-select")
         } else if actions().any(fires_here) && ranges::has_ranges(table.oid())? {
-            "its target has ranges, and BEFORE triggers that fire here"
+            Some("its target has ranges, and BEFORE triggers that fire here")
         } else {
-            return Ok(None);
-        };
-        Ok((!moves_rows_under_triggers(&*query, &table)?).then_some(reason))
+            None
+        })
     }
 }
 
-/// Whether a MERGE may move a row to another range of a table with row triggers for INSERT or DELETE. A write via the
-/// parent would not fire these.
+/// Whether an action may assign the value of a sub-select that is evaluated for each row. The planner may move one
+/// there from the outputs of the source.
+///
+/// SAFETY: `action` belongs to the analysed `merge`.
+unsafe fn needs_subplan(merge: *mut pg_sys::Query, action: &pg_sys::MergeAction) -> bool {
+    use pg_sys::SubLinkType::{ALL_SUBLINK, ANY_SUBLINK};
+    // SAFETY: the cast follows the node's tag, and target lists and the rows of VALUES are expressions.
+    unsafe {
+        let has_one = |values: *mut pg_sys::List| {
+            walk_expression(values.cast(), |node, tag| {
+                let link = (tag == NodeTag::T_SubLink).then(|| &*node.cast::<pg_sys::SubLink>());
+                Step::found_if(link.is_some_and(|it| {
+                    matches!(it.subLinkType, ANY_SUBLINK | ALL_SUBLINK)
+                        || pg_sys::contain_vars_of_level(it.subselect, 1)
+                }))
+            })
+        };
+        let mut is_found = has_one(action.targetList);
+        for_each_query(merge, |query| {
+            is_found |= has_one((*query).targetList)
+                || cells::<pg_sys::RangeTblEntry>((*query).rtable)
+                    .any(|it| has_one((*it).values_lists));
+        });
+        is_found
+    }
+}
+
+/// Whether a MERGE, or a BEFORE trigger of it, may move a row to another range.
 ///
 /// SAFETY: `query` is a valid MERGE into `table`.
-unsafe fn moves_rows_under_triggers(
-    query: &pg_sys::Query,
-    table: &PgRelation,
-) -> Result<bool, Report> {
+unsafe fn may_change_range(query: &pg_sys::Query, table: &PgRelation) -> Result<bool, Report> {
     use pg_sys::CmdType::CMD_UPDATE;
     let Some(column) = ranges::range_column(table.oid())? else { return Ok(false) };
     let number = syscache::column_number(table.oid(), &column);
     // SAFETY: the table is open, and the lists hold actions and target entries.
     unsafe {
-        let has_triggers = table.trigdesc.as_ref().is_some_and(|it| {
-            it.trig_insert_before_row
-                || it.trig_insert_after_row
-                || it.trig_delete_before_row
-                || it.trig_delete_after_row
-        });
         let assigns = cells::<pg_sys::MergeAction>(query.mergeActionList)
             .filter(|action| (**action).commandType == CMD_UPDATE)
             .flat_map(|action| cells::<pg_sys::TargetEntry>((*action).targetList))
             .any(|it| (*it).resno == number);
-        Ok(has_triggers && (assigns || fdw::triggers_assign(table.oid(), &[CMD_UPDATE], &[column])))
+        Ok(assigns || fdw::triggers_assign(table.oid(), &[CMD_UPDATE], &[column]))
     }
+}
+
+/// Whether there are row triggers for INSERT or DELETE, which fire for a row that changes its range.
+fn fires_for_a_move(triggers: &pg_sys::TriggerDesc) -> bool {
+    triggers.trig_insert_before_row
+        || triggers.trig_insert_after_row
+        || triggers.trig_delete_before_row
+        || triggers.trig_delete_after_row
+}
+
+fn cannot_move(table: &PgRelation) -> Report {
+    Report::not_supported(format!(
+        "MERGE with this sub-select cannot change the range of a row of table \"{}\"",
+        table.name()
+    ))
+    .detail("The table has row triggers for INSERT or DELETE, and the sub-select is evaluated for each row.")
+    .hint("Use UPDATE to change the column of the ranges.")
 }
 
 /// Rewords PostgreSQL's refusal while its report is open. A frame without destructors.

@@ -240,8 +240,9 @@ unsafe fn before(
             return Ok(planning);
         }
         replicated::record_planning(source.is_null() || source != pg_sys::debug_query_string);
-        let merges = merge::check(query)?;
-        let why_via_parent = match via_parent::is_required(query, source)? {
+        let writes = via_parent::sharded_writes(query)?;
+        let merges = merge::check(&writes)?;
+        let why_via_parent = match via_parent::is_required(&writes, source)? {
             true => Some("it assigns to a distribution column"),
             false if merges => merge::why_via_parent(query)?,
             false => None,

@@ -20,11 +20,11 @@ pub const OLD_ROW: &CStr = c"shardman_old_row";
 /// Whether a statement may give a row other distribution columns, or is the action of a colocated foreign key.
 ///
 /// # Safety
-/// `query` is valid, and `source` is null or its text.
-pub unsafe fn is_required(query: *mut Query, source: *const c_char) -> Result<bool, Report> {
-    // SAFETY: `source` is a C string, and the parts belong to `query`.
+/// `writes` are the statement's [`sharded_writes`], and `source` is null or its text.
+pub unsafe fn is_required(writes: &[*mut Query], source: *const c_char) -> Result<bool, Report> {
+    // SAFETY: `source` is a C string, and the parts are valid queries.
     unsafe {
-        for part in sharded_writes(query)? {
+        for &part in writes {
             let is_action = !source.is_null()
                 && CStr::from_ptr(source).to_bytes().starts_with(VIA_PARENT.as_bytes());
             if is_action || is_required_by(part)? {

@@ -79,6 +79,10 @@ const WRITES: &[&str] = &[
     "MERGE INTO @ AS r USING (VALUES (volatile(1)), (2)) AS s (k) ON r.k = s.k WHEN MATCHED AND {b} THEN DELETE",
     "MERGE INTO @ AS r USING @ AS s JOIN @ AS o USING (id) ON r.k = s.k AND r.id = s.id WHEN MATCHED AND {b} THEN DELETE",
     "MERGE INTO @ AS r USING (SELECT id FROM @ {ORDER BY id LIMIT 3|LIMIT 100}) AS s ON r.k = s.id WHEN MATCHED AND {b} THEN DELETE",
+    "MERGE INTO @ AS r USING (SELECT v, {-v|(SELECT -v)} AS w FROM (VALUES (1), (2)) AS x (v)) AS s \
+     ON r.id = s.v AND r.k = {1|s.v} AND r.id < 3 \
+     WHEN MATCHED THEN UPDATE SET id = r.id + {0|100}, a = {s.w|(SELECT r.a + s.v)|(s.v IN (SELECT 1))::int|(SELECT 1)} \
+     WHEN NOT MATCHED THEN {DO NOTHING|INSERT VALUES (200 + s.v, s.v)}",
     "MERGE INTO odd USING @ AS r ON odd.k = r.k AND odd.c1 = r.id WHEN NOT MATCHED THEN INSERT VALUES (r.k, r.id)",
 ];
 
