@@ -224,6 +224,26 @@ fn a_sort_key_that_reads_a_subquery_is_no_condition_of_a_join() -> anyhow::Resul
 }
 
 #[test]
+fn the_whole_row_of_a_group_can_be_used_in_expressions() -> anyhow::Result<()> {
+    // The planner prefers partial groups where all partitions are local.
+    let cluster = TestCluster::up(1)?;
+    let twins = Twins::on(&cluster)?;
+    twins.create("CREATE TABLE t (id int, n int)", SHARDED)?;
+    let rows = "INSERT INTO t SELECT i % 6, i % 2 FROM generate_series(1, 3000) AS i; ANALYZE t";
+    twins.compare(&[rows], "SELECT 1")?;
+    for settings in ["SET enable_hashagg = on", "SET shardman.enable_node_statements = off"] {
+        twins.agree_on(&[
+            settings,
+            "SELECT to_jsonb(t), count(*) FROM t GROUP BY t",
+            "SELECT min(t::text) OVER (ORDER BY current_date) FROM t GROUP BY t::text",
+            "SELECT t::text || count(*) FROM t GROUP BY t::text",
+            "SELECT count(*) FROM t GROUP BY t::text HAVING length(t::text) < count(*)",
+        ])?;
+    }
+    Ok(())
+}
+
+#[test]
 fn the_output_of_exists_decides_which_query_an_aggregate_belongs_to() -> anyhow::Result<()> {
     agree(&[
         "SELECT bool_and((SELECT bool_or(EXISTS (SELECT x.id FROM u AS y WHERE y.id = t.id)) FROM u AS x)) FROM t",

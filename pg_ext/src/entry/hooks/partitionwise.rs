@@ -12,6 +12,7 @@ use fdw::router::under_relabelling;
 use pg::lists::cells;
 use pg::transaction;
 use pg::transaction::Subtransaction;
+use pg::walk::{Step, walk_expression};
 use pgrx::prelude::*;
 
 use crate::node::session_kind::is_node_session;
@@ -65,7 +66,9 @@ unsafe extern "C-unwind" fn check_key(
         if (*rel).nparts <= 0 || !is_switched_on {
             return;
         }
-        if pg::callback(|| Ok(groups_by_another_equality(&*(*root).parse))) {
+        let query = &*(*root).parse;
+        if pg::callback(|| Ok(groups_by_another_equality(query) || groups_whole_row(query, &*rel)))
+        {
             pg_sys::enable_partitionwise_aggregate = false;
         }
         if !(*root).join_info_list.is_null() && pg::callback(|| Ok(has_nonstrict_key(&*rel))) {
@@ -133,6 +136,29 @@ unsafe fn groups_by_another_equality(query: &pg_sys::Query) -> bool {
             source != key
                 && fdw::equality_operator(pg_sys::exprType(source)) != Some((*clause).eqop)
         })
+    }
+}
+
+/// Whether the whole row of `rel` is used outside of the aggregates of a query with GROUP BY. PostgreSQL then looks for a
+/// partition's own row type among the columns of its partial groups, which have that of the parent.
+///
+/// SAFETY: `rel` is a table of `query`, which is being planned.
+#[allow(unsafe_code)]
+unsafe fn groups_whole_row(query: &pg_sys::Query, rel: &pg_sys::RelOptInfo) -> bool {
+    // SAFETY: both parts are null or valid expressions, and the cast follows the tag.
+    unsafe {
+        let is_whole_row = |node: *mut pg_sys::Node, tag| match tag {
+            pg_sys::NodeTag::T_Aggref => Step::Skip,
+            pg_sys::NodeTag::T_Var => {
+                let var = &*node.cast::<pg_sys::Var>();
+                Step::found_if(var.varattno == 0 && pg_sys::bms_is_member(var.varno, rel.relids))
+            }
+            _ => Step::Enter,
+        };
+        !query.groupClause.is_null()
+            && [query.targetList.cast(), query.havingQual]
+                .into_iter()
+                .any(|part| walk_expression(part, is_whole_row))
     }
 }
 

@@ -40,6 +40,8 @@ const QUERIES: &[&str] = &[
      {USING (a)|ON q.a = r.a AND r.a > 0|ON q.a = r.id} WHERE {r.a|q.a|r.id} {= 1|< $1|IN (0, 2)|IS NULL|IS NOT NULL}",
     "SELECT r.id, o.id FROM (SELECT {min|max}(id), {1|max(k)} FROM @) AS q (id, k) {LEFT|LEFT|INNER} JOIN \
      (t1 AS r JOIN {t1|t2|@} AS o ON r.k = o.k) ON r.id = q.id AND {r.k = q.k|true} ORDER BY q.id + {r.a|o.a|r.n}",
+    "SELECT {r::text|r::text || count(*)|min(r::text) OVER ()|unnest(ARRAY[r::text])} FROM @ AS r WHERE {b} \
+     GROUP BY {r|r::text|r, r.k|r::text, r.a} HAVING {true|length(r::text) > count(*)}",
     "WITH w AS (TABLE @) SELECT r.id, o.id FROM w AS r JOIN w AS o USING (k) WHERE {b}",
     "WITH w AS (VALUES (1), (2)) SELECT count({x}), (SELECT count(*) FROM w) FROM @ AS r",
     "WITH RECURSIVE w (v) AS (SELECT {1|2}::bigint UNION ALL SELECT r.k FROM w JOIN @ AS r ON r.id = w.v AND {b}) \
