@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 
 use super::coming_from::polarx_server;
 use crate::catalog::database;
-use crate::catalog::own_work::OwnWork;
+use crate::catalog::own_work::{OwnWork, is_own_work};
 use crate::ddl::alter_table::{self, key_type, storage};
 use crate::ddl::common::only::WholeTable;
 use crate::ddl::common::recheck::Recheck;
@@ -24,7 +24,7 @@ use crate::ddl::drop::{self, cascade};
 use crate::ddl::index::{concurrently, create, jobs};
 use crate::ddl::lock::views;
 use crate::ddl::logical_replication::{publications, subscriptions};
-use crate::ddl::propagation::{carry, relation_lists};
+use crate::ddl::propagation::{carry, extension_settings, relation_lists};
 use crate::ddl::restore::{pg_dump, pg_upgrade};
 use crate::ddl::roles::node_role;
 use crate::ddl::sequences::{self, options};
@@ -79,6 +79,10 @@ unsafe fn decide(
         return unsafe { keyless::around_restored(pstmt, || pg_upgrade::before(pstmt)) };
     }
     let aborted = transaction::has_failed();
+    if !aborted && (is_own_work() || is_node_session()) {
+        // SAFETY: `pstmt` holds a valid utility statement.
+        unsafe { extension_settings::define((*pstmt).utilityStmt) }?;
+    }
     // In an aborted block only ROLLBACK and the like get here, and catalogues
     // cannot be read.
     if aborted || OwnWork::is_going_on() {

@@ -48,3 +48,30 @@ fn they_are_sent_only_while_they_do_the_same_on_every_node() -> anyhow::Result<(
     assert_eq!(cluster.session(1)?.integer(plain)?, 20);
     Ok(())
 }
+
+#[test]
+fn an_ordinary_role_stores_the_settings_of_an_extension_on_every_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    for node in [1, 2] {
+        cluster.superuser(node)?.run("CREATE EXTENSION pg_trgm")?;
+    }
+    let setting = "SET pg_trgm.similarity_threshold = 0.5";
+    let function = format!("RETURNS real LANGUAGE sql {setting} RETURN show_limit()");
+    for (statement, look) in [
+        (
+            format!(
+                "CREATE FUNCTION used() {function};
+                 CREATE TABLE t (k int CHECK (used() > 0)) WITH (distributed_by = 'k', num_parts = 2)"
+            ),
+            "SELECT used()",
+        ),
+        (format!("SET shardman.broadcast_ddl = on; CREATE FUNCTION sent() {function}"), "SELECT sent()"),
+        (format!("ALTER FUNCTION used() RESET ALL {setting}"), "SELECT used()"),
+        (format!("ALTER ROLE CURRENT_USER {setting}"), "SELECT show_limit()"),
+    ] {
+        // A new session has new ones on the other node, which have not loaded the library.
+        cluster.session(1)?.run(&format!("SELECT show_limit(); {statement}"))?;
+        assert_eq!(cluster.session(2)?.value(look)?, "0.5", "{statement}");
+    }
+    Ok(())
+}

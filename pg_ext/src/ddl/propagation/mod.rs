@@ -2,6 +2,7 @@
 
 pub mod broadcast;
 pub mod carry;
+pub mod extension_settings;
 mod node_local;
 mod overloads;
 pub mod relation_lists;
