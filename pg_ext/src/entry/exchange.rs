@@ -93,7 +93,7 @@ fn kept_rows(
     // SAFETY: the transaction's memory context outlives this statement.
     let part =
         unsafe { KeptPart::open(id, relation, &tablespaces, node, pg_sys::TopTransactionContext) };
-    let mut part = Some(part);
+    let mut part = Some(part.or_raise());
     SetOfIterator::new(std::iter::from_fn(move || {
         let open = part.as_mut()?;
         let Some(size) = open.next_size().map_err(Report::from).or_raise() else {

@@ -298,3 +298,12 @@ fn rows_of_any_length_are_exchanged_under_the_smallest_work_mem() -> anyhow::Res
     assert_eq!(exchanged(&session, sql)?.0, 80000);
     Ok(())
 }
+
+#[test]
+fn rows_whose_session_has_ended_are_reported_like_a_lost_connection() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let error =
+        cluster.node_session(2)?.failure("SELECT shardman.kept_rows('1f', 1, 1, '{1663}')")?;
+    assert_eq!(error.code().code(), "08006", "{error}");
+    Ok(())
+}

@@ -65,7 +65,7 @@ impl Incoming {
             let from = if kept.node == here {
                 // SAFETY: `context` outlives the result, and so does the current resource owner.
                 From::Here(unsafe {
-                    Part::open(exchange.id, table, &kept.tablespaces, here, context)
+                    Part::open(exchange.id, table, &kept.tablespaces, here, context)?
                 })
             } else {
                 let tablespaces: Vec<_> = kept.tablespaces.iter().map(u32::to_string).collect();

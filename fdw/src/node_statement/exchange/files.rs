@@ -14,6 +14,7 @@ use cluster::sharding::Exchange;
 use pg::memory::ContextGuard;
 use pg::transaction::{Subtransaction, nest_level};
 use pg::{Error, Report, quietly};
+use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, SubXactEvent, XactEvent};
 
 use crate::{cluster_map, session};
@@ -241,15 +242,23 @@ impl Part {
         tablespaces: &[u32],
         node: NodeId,
         context: pg_sys::MemoryContext,
-    ) -> Part {
+    ) -> Result<Part, Report> {
         let mut set = Box::new(set_of(id, tablespaces));
         // SAFETY: `context` outlives the result, and so does the current resource owner.
         let file = unsafe {
             let _context = ContextGuard::enter(context);
             let name = name_of(table, node);
-            pg_sys::BufFileOpenFileSet(&raw mut *set, name.as_ptr(), libc::O_RDONLY, false)
+            pg_sys::BufFileOpenFileSet(&raw mut *set, name.as_ptr(), libc::O_RDONLY, true)
         };
-        Part { file, context, _set: set }
+        if file.is_null() {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+                "rows that were to be exchanged between nodes are gone",
+            )
+            .detail("The session that kept them on another node has ended.")
+            .hint("Roll back, and run the transaction again."));
+        }
+        Ok(Part { file, context, _set: set })
     }
 
     fn read(&mut self, into: &mut [u8]) -> Result<usize, Error> {
