@@ -5,6 +5,7 @@ use regress::{Failpoint, ORDINARY_ROLE, Shape, TestCluster};
 
 use crate::one_node_data::warnings;
 use crate::operations::witness::plain_server;
+use crate::privileges::administer;
 use crate::waiting::{behind, until};
 
 fn standalone(config: &[&str]) -> anyhow::Result<TestCluster> {
@@ -193,6 +194,24 @@ fn a_newcomer_gets_what_an_ordinary_role_has_made() -> anyhow::Result<()> {
         assert_eq!(error.code().code(), "23505", "{error:?}");
     }
     assert_eq!(newcomer.value("SELECT pg_get_serial_sequence('own', 'id')")?, "public.own_id_seq");
+    Ok(())
+}
+
+#[test]
+fn a_newcomer_gets_what_the_function_of_an_index_calls_before_the_index() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    administer(&cluster, "CREATE EXTENSION unaccent")?;
+    cluster.session(1)?.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION bare(text) RETURNS text LANGUAGE sql IMMUTABLE AS $$SELECT public.unaccent('public.unaccent', $1)$$;
+         CREATE FUNCTION folded(text) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT lower(public.bare($1))';
+         CREATE TABLE hotel (id int PRIMARY KEY, name text) WITH (replicated);
+         CREATE INDEX ON hotel (folded(name));
+         INSERT INTO hotel VALUES (1, 'Hôtel');
+         CREATE FUNCTION first() RETURNS text LANGUAGE sql RETURN (SELECT min(folded(name)) FROM hotel)",
+    )?;
+    cluster.dev(&["add"])?;
+    assert_eq!(cluster.session(3)?.value("SELECT first()")?, "hotel");
     Ok(())
 }
 

@@ -37,6 +37,9 @@ type Listed = (u32, u32, String);
 pub struct ForNewcomer {
     /// What managed tables need: roles, schemas with their privileges, types, ….
     pub before_tables: Vec<NeededObject>,
+    /// The other functions and extensions of all members that need no table. A function that an index or constraint
+    /// calls may call these in turn, and PostgreSQL records no dependency for that.
+    pub callable: Vec<NeededObject>,
     /// What else all members have.
     pub after_tables: Vec<NeededObject>,
     /// Names of what all members have and a newcomer cannot get.
@@ -112,7 +115,8 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     made.extend(foreign_keys.map(|need| (need.2, need.3)).filter(|it| !missing.contains(it)));
     // Default privileges and event triggers are created after all other objects.
     let (acting, made): (BTreeSet<_>, _) = made.into_iter().partition(|it| ACTING.contains(&it.0));
-    let mut after_tables = describe(&made, &needs)?;
+    let callable = callable(&made, &needs);
+    let mut after_tables = describe(&(&made - &callable), &needs)?;
     after_tables.push(always("rights of owners", taken_back));
     after_tables.push(always("pinned partitions", pins_for_newcomer()?));
     for catalog in ACTING {
@@ -128,9 +132,25 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     });
     Ok(ForNewcomer {
         before_tables,
+        callable: describe(&callable, &needs)?,
         after_tables,
         left_out: left_out.map(|object| object.2).collect(),
     })
+}
+
+/// The functions and extensions in `made` that need no relation, and no other kind of object in it but schemas.
+fn callable(made: &BTreeSet<ObjectAddress>, needs: &[Need]) -> BTreeSet<ObjectAddress> {
+    let is_callable = |object: &ObjectAddress| {
+        [pg_sys::ProcedureRelationId, pg_sys::ExtensionRelationId].contains(&object.0.into())
+    };
+    let comes_later = |object: &ObjectAddress| match object.0.into() {
+        pg_sys::RelationRelationId => true,
+        pg_sys::NamespaceRelationId => false,
+        _ => made.contains(object) && !is_callable(object),
+    };
+    let needs = pairs(needs);
+    let later = with_what_needs(needs.iter().map(|it| it.1).filter(comes_later).collect(), &needs);
+    made.difference(&later).copied().filter(is_callable).collect()
 }
 
 /// The roles that objects need. Their memberships decide which policies apply to them.
