@@ -5,7 +5,7 @@ use cluster::rebalance::Relocation;
 use cluster::sharding::{LeafName, SecondLevel};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::relation::{printed_name, qualified_name};
-use pg::rows::{Required, parse_all};
+use pg::rows::parse_all;
 use pg::{Report, locks, query, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
@@ -157,8 +157,12 @@ where
 /// The owner of a relation.
 pub fn owner_of(rel: pg_sys::Oid) -> Result<pg_sys::Oid, Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let owner = query::get_one("SELECT relowner FROM pg_class WHERE oid = $1", &[rel.into()])?;
-    owner.required("the owner of a relation")
+    let owner = "SELECT (SELECT relowner FROM pg_class WHERE oid = $1)";
+    query::get_one(owner, &[rel.into()])?.ok_or_else(|| {
+        let message = format!("relation with OID {} does not exist", rel.to_u32());
+        Report::new(PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE, message)
+            .detail("Another session has dropped or replaced the table meanwhile.")
+    })
 }
 
 /// A role as SQL.

@@ -21,6 +21,7 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         (None, []) => String::new(),
         (None, options) => format!(" WITH ({})", options.join(", ")),
     };
+    pg::failpoint::reach(format_args!("before-table-like-parent"));
     Spi::run(&format!(
         "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING GENERATED
              INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION {more}){with}{}",

@@ -1,6 +1,6 @@
 //! A table is dropped while its replica is being built.
 
-use regress::{Session, TestCluster, eventually, jobs};
+use regress::{Failpoint, Session, TestCluster, eventually, jobs};
 
 use super::MOVE_BOUND;
 
@@ -45,5 +45,23 @@ fn a_job_that_builds_a_replica_gives_way_to_drop_table() -> anyhow::Result<()> {
         jobs::succeeded(&cluster, job)?;
         one.run("SELECT shardman.drop_replica(part_name, 3 - node_id) FROM shardman.parts")?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_table_that_is_replaced_meanwhile_gives_the_job_no_internal_error() -> anyhow::Result<()> {
+    const CREATE: &str = "CREATE TABLE m (id int) WITH (distributed_by = 'id', num_parts = 1)";
+    let cluster = TestCluster::up(2)?;
+    let one = cluster.superuser(1)?;
+    one.run(CREATE)?;
+    let failpoint = Failpoint::arm(&cluster, "before-table-like-parent")?;
+    let job =
+        one.integer("SELECT shardman.create_replica(part_name, 3 - node_id) FROM shardman.parts")?;
+    let destination = failpoint.reached()?;
+    one.run(&format!("DROP TABLE m; {CREATE}"))?;
+    destination.resume();
+    // The cluster's logs are searched for internal errors when it is dropped.
+    jobs::succeeded(&cluster, job)?;
+    assert_eq!(one.integer("SELECT count(*) FROM shardman.replicas")?, 0);
     Ok(())
 }
