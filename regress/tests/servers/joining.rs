@@ -198,20 +198,25 @@ fn a_newcomer_gets_what_an_ordinary_role_has_made() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_newcomer_gets_what_the_function_of_an_index_calls_before_the_index() -> anyhow::Result<()> {
+fn a_newcomer_gets_what_the_function_of_an_index_uses_before_the_index() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     administer(&cluster, "CREATE EXTENSION unaccent")?;
     cluster.session(1)?.run(
         "SET shardman.broadcast_ddl = on;
          CREATE FUNCTION bare(text) RETURNS text LANGUAGE sql IMMUTABLE AS $$SELECT public.unaccent('public.unaccent', $1)$$;
-         CREATE FUNCTION folded(text) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT lower(public.bare($1))';
+         CREATE OPERATOR ! (rightarg = text, function = bare);
+         CREATE DOMAIN word AS text CHECK (VALUE <> '');
+         CREATE TYPE named AS (name word);
+         CREATE TEXT SEARCH CONFIGURATION words (COPY = simple);
+         CREATE FUNCTION folded(text) RETURNS text LANGUAGE sql IMMUTABLE
+             AS $$SELECT plainto_tsquery('public.words', OPERATOR(public.!) (ROW($1)::public.named).name)::text$$;
          CREATE TABLE hotel (id int PRIMARY KEY, name text) WITH (replicated);
          CREATE INDEX ON hotel (folded(name));
          INSERT INTO hotel VALUES (1, 'Hôtel');
          CREATE FUNCTION first() RETURNS text LANGUAGE sql RETURN (SELECT min(folded(name)) FROM hotel)",
     )?;
     cluster.dev(&["add"])?;
-    assert_eq!(cluster.session(3)?.value("SELECT first()")?, "hotel");
+    assert_eq!(cluster.session(3)?.value("SELECT first()")?, "'hotel'");
     Ok(())
 }
 

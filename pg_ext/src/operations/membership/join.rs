@@ -298,7 +298,7 @@ fn copy_schema(
     session
         .apply(&current_user(), &NodeCommand::Provide { objects, is_decided: false })
         .map_err(misses("what tables need".to_owned()))?;
-    provide_objects(session, newcomer, belongings.callable)?;
+    provide_objects(session, newcomer, belongings.for_expressions)?;
     let present: Vec<i64> = session.ask("SELECT table_id FROM shardman.sharded_table")?.all()?;
     let sequences: Vec<i64> =
         session.ask("SELECT sequence_id FROM shardman.managed_sequence")?.all()?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster::ddl::{NeededObject, ObjectAddress, with_what_needs};
 use cluster::identifier::quote_identifier;
-use pg::compat::{TEXT_SEARCH_CONFIGURATIONS, TEXT_SEARCH_DICTIONARIES};
+use pg::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS, TEXT_SEARCH_DICTIONARIES};
 use pg::{Report, warn};
 use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
@@ -31,15 +31,18 @@ const CHANGED_RIGHTS: &str = include_str!("changed_rights.sql");
 /// The catalogues of objects that affect later statements, in order of creation: pg_default_acl and pg_event_trigger.
 const ACTING: [u32; 2] = [DEFAULT_PRIVILEGES, 3466];
 
+/// The kind of the relation that holds the fields of a composite type.
+const COMPOSITE_TYPE: Option<char> = Some('c');
+
 type Listed = (u32, u32, String);
 
 /// The objects that a joining node gets before and after the managed tables.
 pub struct ForNewcomer {
     /// What managed tables need: roles, schemas with their privileges, types, ….
     pub before_tables: Vec<NeededObject>,
-    /// The other functions and extensions of all members that need no table. A function that an index or constraint
-    /// calls may call these in turn, and PostgreSQL records no dependency for that.
-    pub callable: Vec<NeededObject>,
+    /// The other types, functions and the like that need no table. The function of an index or constraint may use
+    /// them, and PostgreSQL records no dependency for that.
+    pub for_expressions: Vec<NeededObject>,
     /// What else all members have.
     pub after_tables: Vec<NeededObject>,
     /// Names of what all members have and a newcomer cannot get.
@@ -115,8 +118,8 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     made.extend(foreign_keys.map(|need| (need.2, need.3)).filter(|it| !missing.contains(it)));
     // Default privileges and event triggers are created after all other objects.
     let (acting, made): (BTreeSet<_>, _) = made.into_iter().partition(|it| ACTING.contains(&it.0));
-    let callable = callable(&made, &needs);
-    let mut after_tables = describe(&(&made - &callable), &needs)?;
+    let early = for_expressions(&made, &needs);
+    let mut after_tables = describe(&(&made - &early), &needs)?;
     after_tables.push(always("rights of owners", taken_back));
     after_tables.push(always("pinned partitions", pins_for_newcomer()?));
     for catalog in ACTING {
@@ -132,25 +135,32 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     });
     Ok(ForNewcomer {
         before_tables,
-        callable: describe(&callable, &needs)?,
+        for_expressions: describe(&early, &needs)?,
         after_tables,
         left_out: left_out.map(|object| object.2).collect(),
     })
 }
 
-/// The functions and extensions in `made` that need no relation, and no other kind of object in it but schemas.
-fn callable(made: &BTreeSet<ObjectAddress>, needs: &[Need]) -> BTreeSet<ObjectAddress> {
-    let is_callable = |object: &ObjectAddress| {
-        [pg_sys::ProcedureRelationId, pg_sys::ExtensionRelationId].contains(&object.0.into())
-    };
-    let comes_later = |object: &ObjectAddress| match object.0.into() {
-        pg_sys::RelationRelationId => true,
-        pg_sys::NamespaceRelationId => false,
-        _ => made.contains(object) && !is_callable(object),
-    };
-    let needs = pairs(needs);
-    let later = with_what_needs(needs.iter().map(|it| it.1).filter(comes_later).collect(), &needs);
-    made.difference(&later).copied().filter(is_callable).collect()
+/// The objects in `made` that an expression can name, and that need neither a table nor another kind of object in it.
+fn for_expressions(made: &BTreeSet<ObjectAddress>, needs: &[Need]) -> BTreeSet<ObjectAddress> {
+    let catalogs = [
+        pg_sys::ExtensionRelationId,
+        pg_sys::NamespaceRelationId,
+        pg_sys::TypeRelationId,
+        pg_sys::ProcedureRelationId,
+        pg_sys::OperatorRelationId,
+        pg_sys::CollationRelationId,
+        CASTS,
+        TEXT_SEARCH_CONFIGURATIONS,
+        TEXT_SEARCH_DICTIONARIES,
+    ];
+    let can_be_named = |object: &ObjectAddress| catalogs.contains(&object.0.into());
+    let later = needs.iter().filter_map(|&(_, _, catalog, id, kind)| {
+        let is_table = catalog == pg_sys::RelationRelationId.to_u32() && kind != COMPOSITE_TYPE;
+        Some((catalog, id)).filter(|it| is_table || made.contains(it) && !can_be_named(it))
+    });
+    let later = with_what_needs(later.collect(), &pairs(needs));
+    made.difference(&later).copied().filter(can_be_named).collect()
 }
 
 /// The roles that objects need. Their memberships decide which policies apply to them.
