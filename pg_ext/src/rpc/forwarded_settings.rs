@@ -30,13 +30,14 @@ pub fn put_in_force(settings: Vec<Setting>) -> Result<(), Report> {
     let is_forwarded = |name: &CString| settings.iter().any(|(forwarded, _)| forwarded == name);
     let ended: Vec<_> = KNOWN
         .with_borrow(|known| known.iter().filter(|name| !is_forwarded(name)).cloned().collect());
-    for name in ended {
-        set(&name, None);
+    for name in ended.iter().filter(|name| !is_reserved(name)) {
+        set(name, None);
     }
     let unchecked = settings.iter().filter(|(name, _)| name.as_c_str() == UNCHECKED_SETTINGS);
     let unchecked: Vec<_> =
         unchecked.flat_map(|(_, names)| names.to_bytes().split(|it| *it == b',')).collect();
-    for (name, value) in settings.iter().filter(|(name, value)| !is_in_force(name, value)) {
+    let is_new = |(name, value): &&Setting| !is_in_force(name, value) && !is_reserved(name);
+    for (name, value) in settings.iter().filter(is_new) {
         match unchecked.contains(&name.to_bytes()) {
             true => set_without_rights(name, value),
             // The coordinator has checked the privilege to set it.
@@ -107,6 +108,26 @@ fn is_in_force(name: &CStr, value: &CStr) -> bool {
     unsafe {
         let present = pg_sys::GetConfigOption(name.as_ptr(), true, false);
         !present.is_null() && CStr::from_ptr(present) == value
+    }
+}
+
+/// Whether a library that is loaded here has reserved the prefix of a name that it does not define. PostgreSQL removes
+/// such a setting when it loads the library, which the client's session need not have done.
+fn is_reserved(name: &CStr) -> bool {
+    // SAFETY: `name` is a C string. A reset that is only checked changes no value; it returns 0 for an invalid name.
+    unsafe {
+        name.to_bytes().contains(&b'.')
+            && pg_sys::GetConfigOption(name.as_ptr(), true, false).is_null()
+            && pg_sys::set_config_option(
+                name.as_ptr(),
+                std::ptr::null(),
+                pg_sys::GucContext::PGC_SUSET,
+                pg_sys::GucSource::PGC_S_SESSION,
+                pg_sys::GucAction::GUC_ACTION_SET,
+                false,
+                pg_sys::DEBUG5 as i32,
+                false,
+            ) == 0
     }
 }
 

@@ -75,3 +75,31 @@ fn an_ordinary_role_stores_the_settings_of_an_extension_on_every_node() -> anyho
     }
     Ok(())
 }
+
+#[test]
+fn a_misspelt_setting_of_an_extension_fails_no_statement() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    for node in [1, 2] {
+        cluster.superuser(node)?.run("CREATE EXTENSION pg_trgm")?;
+    }
+    cluster.session(1)?.run(
+        "CREATE TABLE t (k int, name text) WITH (distributed_by = 'k', num_parts = 1);
+         INSERT INTO t VALUES (1, 'word')",
+    )?;
+    // Only the node with the partition evaluates the operator, and so loads the library.
+    let other = cluster.session(1)?.integer("SELECT 3 - node_id FROM shardman.parts")?;
+    let other = u16::try_from(other)?;
+    for session in [cluster.session(other)?, cluster.superuser(other)?] {
+        for setting in
+            ["SET pg_trgm.treshold = 1", "SET work_mem = '5MB'", "RESET ALL", "DISCARD ALL"]
+        {
+            session.run(setting)?;
+            assert_eq!(
+                session.integer("SELECT count(*) FROM t WHERE name % 'word'")?,
+                1,
+                "{setting}"
+            );
+        }
+    }
+    Ok(())
+}
