@@ -113,7 +113,7 @@ pub fn settle(token: TokenId, me: NodeId) -> Result<(), Report> {
     propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: me, is_committed }))
 }
 
-/// Records in `shardman.ddl_failure` why the queue is stuck.
+/// Records in `shardman.ddl_failure` why the queue is stuck. Earlier entries have been applied, even if they once failed.
 pub fn record_failure(position: DdlPosition, report: &Report) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     let message = match &report.detail {
@@ -121,7 +121,8 @@ pub fn record_failure(position: DdlPosition, report: &Report) -> Result<(), Repo
         None => report.message.clone(),
     };
     query::update(
-        "INSERT INTO shardman.ddl_failure VALUES ($1, now(), $2)
+        "WITH applied AS (DELETE FROM shardman.ddl_failure WHERE log_position < $1)
+         INSERT INTO shardman.ddl_failure VALUES ($1, now(), $2)
          ON CONFLICT (log_position) DO UPDATE
              SET failed_at = excluded.failed_at, message = excluded.message",
         &[(position.0 as i64).into(), message.into()],

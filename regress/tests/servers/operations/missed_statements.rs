@@ -136,7 +136,9 @@ fn a_revoke_is_not_left_out_for_one_missing_name() -> anyhow::Result<()> {
     admin.run("SET shardman.broadcast_ddl = on; REVOKE ALL ON FUNCTION f, g FROM PUBLIC")?;
     cluster.on_node("start", 3)?;
     let third = cluster.superuser(3)?;
-    until(&third, "count(*) = 1 FROM shardman.ddl_failure")?;
+    // An earlier entry may have failed for a moment, as while the server started.
+    third.run("INSERT INTO shardman.ddl_failure VALUES (0, now(), 'over')")?;
+    until(&third, "count(*) = 1 AND min(log_position) > 0 FROM shardman.ddl_failure")?;
     third.run(create)?;
     until(&admin, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
     are_refused(&cluster.session(3)?, &[("SELECT f()", "42501")])
