@@ -130,6 +130,7 @@ mod sessions;
 mod setting_up;
 mod shared_sessions;
 mod snapshots;
+mod statement_end;
 mod statistics;
 mod subpart_features;
 mod subparts;

@@ -16,6 +16,7 @@ use pgrx::pg_sys::NodeTag;
 use pgrx::prelude::*;
 
 use crate::catalog::ranges;
+use crate::tables::references;
 
 /// An entry of the stack of error contexts that rewords the refusal, to be put on it while a MERGE is planned.
 pub fn context() -> pg_sys::ErrorContextCallback {
@@ -92,6 +93,10 @@ pub unsafe fn why_via_parent(query: *mut pg_sys::Query) -> Result<Option<&'stati
             Some("it inserts or moves rows, and updates others by a sub-select")
         } else if actions().any(fires_here) && ranges::has_ranges(table.oid())? {
             Some("its target has ranges, and BEFORE triggers that fire here")
+        } else if actions().any(fires_here) && references::has_constraint_across_rows(table.oid())?
+        {
+            // The nodes would get the rows one by one, and enforce the constraints after each.
+            Some("its target has keys that wait for its end, and BEFORE triggers that fire here")
         } else {
             None
         })

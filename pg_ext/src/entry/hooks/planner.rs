@@ -242,10 +242,9 @@ unsafe fn before(
         replicated::record_planning(source.is_null() || source != pg_sys::debug_query_string);
         let writes = via_parent::sharded_writes(query)?;
         let merges = merge::check(&writes)?;
-        let why_via_parent = match via_parent::is_required(&writes, source)? {
-            true => Some("it assigns to a distribution column"),
-            false if merges => merge::why_via_parent(query)?,
-            false => None,
+        let why_via_parent = match via_parent::why_required(&writes, source)? {
+            None if merges => merge::why_via_parent(query)?,
+            reason => reason,
         };
         let needs_parent = why_via_parent.is_some() && can_use_parent();
         let mut by_partition = std::ptr::null_mut();

@@ -169,7 +169,7 @@ impl ColocatedActions {
 }
 
 /// The foreign keys to a table that PostgreSQL enforces in each partition, in the order in which they act.
-fn colocated_keys(rel: Oid) -> Result<Rc<[Rc<ForeignKey>]>, Report> {
+pub fn colocated_keys(rel: Oid) -> Result<Rc<[Rc<ForeignKey>]>, Report> {
     type Keys = Cache<Oid, Rc<[Rc<ForeignKey>]>>;
     thread_local! {
         static KNOWN: RefCell<Keys> = RefCell::default();

@@ -10,7 +10,7 @@
 //! that reference it. So it does not matter what else has become of a row meanwhile.
 //!
 //! For a write via the parent, the same actions serve `colocated` keys, in place of PostgreSQL's `built_in` ones.
-//! They also serve keys to replicated tables that have `moving_actions`.
+//! They also serve keys to replicated tables that have `moving_actions`, and those whose actions would be `delegated`.
 
 mod actions;
 pub mod built_in;
@@ -18,6 +18,7 @@ mod cache;
 mod canonical;
 mod colocated;
 mod create;
+mod delegated;
 mod disabled;
 mod enforcement;
 mod histories;
@@ -38,6 +39,7 @@ pub use colocated::ColocatedActions;
 pub use create::{
     create_triggers, drop_triggers_of, has_cross_node_key, update_all_triggers, update_triggers,
 };
+pub use delegated::has_delegated_action;
 pub use disabled::{
     disable_new_triggers, has_disabled_keys, refuse_disabled_keys, set_keys_enabled,
 };
@@ -45,9 +47,9 @@ pub use enforcement::{enforce_pending, is_acting};
 pub use key::End;
 pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use scope::{
-    has_deferrable_index, has_key_to_replicated, has_keys_on_nodes, has_moving_action,
-    key_against_moves, key_with_action_on, range_column_under_keys, restore_triggers,
-    stays_on_a_node,
+    has_constraint_across_rows, has_key_to_replicated, has_keys_on_nodes, has_moving_action,
+    key_against_moves, key_with_action_on, range_column_under_keys, references_itself,
+    restore_triggers, stays_on_a_node,
 };
 pub use trigger::record_move;
 pub use validation::{check_after_bulk_change, check_new};

@@ -59,6 +59,18 @@ pub fn key_with_action_on(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
          ORDER BY 1 LIMIT 1")
 }
 
+/// Whether a foreign key with an action references a table, and any such key is on a table with BEFORE ROW triggers.
+pub fn may_act_under_triggers(rel: pg_sys::Oid) -> Result<bool, Report> {
+    let query = "WITH acting AS (
+             SELECT conrelid, confrelid FROM pg_catalog.pg_constraint
+             WHERE ARRAY[confdeltype, confupdtype] OPERATOR(pg_catalog.&&) '{c,n,d}'::pg_catalog.\"char\"[])
+         SELECT t.tgname FROM acting JOIN pg_catalog.pg_trigger AS t ON t.tgrelid OPERATOR(pg_catalog.=) acting.conrelid
+         WHERE (t.tgtype::integer OPERATOR(pg_catalog.&) 3) OPERATOR(pg_catalog.=) 3
+           AND $1 OPERATOR(pg_catalog.=) ANY (SELECT confrelid FROM acting)
+         LIMIT 1";
+    Ok(first_key(rel, query)?.is_some())
+}
+
 /// The name of a foreign key to this table under which a row must not move to another partition, where it counts as
 /// deleted. Besides keys with actions, those are keys that can defer the check of a deletion but not that of an update.
 pub fn key_against_moves(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
@@ -72,14 +84,40 @@ pub fn key_against_moves(rel: pg_sys::Oid) -> Result<Option<String>, Report> {
     Ok(key_with_action_on(rel)?.or(restricting))
 }
 
+/// A query for the foreign keys `k` between sharded tables that PostgreSQL enforces on each node, and that meet a
+/// condition.
+macro_rules! keys_on_nodes_where {
+    ($condition:literal) => {
+        concat!(
+            "SELECT k.conname FROM pg_catalog.pg_constraint AS k
+                  JOIN pg_catalog.pg_partitioned_table AS p ON p.partrelid OPERATOR(pg_catalog.=) k.confrelid
+             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid)
+               AND $1 OPERATOR(pg_catalog.=) ",
+            $condition,
+            " LIMIT 1"
+        )
+    };
+}
+
 /// Whether a table is at either end of a foreign key between sharded tables that PostgreSQL enforces on each node.
 pub fn has_keys_on_nodes(rel: pg_sys::Oid) -> Result<bool, Report> {
-    let query = "SELECT k.conname FROM pg_catalog.pg_constraint AS k
-              JOIN pg_catalog.pg_partitioned_table AS p ON p.partrelid OPERATOR(pg_catalog.=) k.confrelid
-         WHERE $1 OPERATOR(pg_catalog.=) ANY (ARRAY[k.conrelid, k.confrelid])
-           AND NOT EXISTS (SELECT FROM pg_catalog.pg_trigger AS t WHERE t.tgconstraint OPERATOR(pg_catalog.=) k.oid)
-         LIMIT 1";
-    Ok(first_key(rel, query)?.is_some())
+    Ok(first_key(rel, keys_on_nodes_where!("ANY (ARRAY[k.conrelid, k.confrelid])"))?.is_some())
+}
+
+/// Whether a table is at both ends of such a key.
+pub fn references_itself(rel: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(first_key(rel, keys_on_nodes_where!("ALL (ARRAY[k.conrelid, k.confrelid])"))?.is_some())
+}
+
+/// Whether a table is at the referencing end of several such keys.
+pub fn references_several(rel: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(first_key(rel, keys_on_nodes_where!("k.conrelid OFFSET 1"))?.is_some())
+}
+
+/// Whether a table has a constraint on its nodes that the change of one row may break until another row has changed: it
+/// is referenced by such a key, or has a deferrable index.
+pub fn has_constraint_across_rows(rel: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(first_key(rel, keys_on_nodes_where!("k.confrelid"))?.is_some() || has_deferrable_index(rel)?)
 }
 
 /// Whether a sharded table has a foreign key to a replicated one.
@@ -136,7 +174,7 @@ pub fn range_column_under_keys(rel: pg_sys::Oid) -> Result<Option<String>, Repor
 }
 
 /// Whether a table has a deferrable primary key, unique key or exclusion constraint.
-pub fn has_deferrable_index(rel: pg_sys::Oid) -> Result<bool, Report> {
+fn has_deferrable_index(rel: pg_sys::Oid) -> Result<bool, Report> {
     let query = "SELECT conname FROM pg_catalog.pg_constraint
          WHERE conrelid OPERATOR(pg_catalog.=) $1 AND condeferrable AND contype OPERATOR(pg_catalog.=) ANY ('{p,u,x}')
          LIMIT 1";

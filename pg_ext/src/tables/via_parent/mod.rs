@@ -16,5 +16,5 @@ mod plan;
 mod statement;
 mod target;
 
-pub use plan::{choose_parent, is_required, is_required_by, mark, sharded_writes};
+pub use plan::{choose_parent, is_required_by, mark, sharded_writes, why_required};
 pub use statement::{begin, concerns};

@@ -17,22 +17,28 @@ use crate::tables::{references, unique};
 /// The junk column that marks a write via the parent. It holds the old row, or nothing of use for an INSERT.
 pub const OLD_ROW: &CStr = c"shardman_old_row";
 
-/// Whether a statement may give a row other distribution columns, or is the action of a colocated foreign key.
+/// Why a statement has to write via the parent; `None` if it need not.
 ///
 /// # Safety
 /// `writes` are the statement's [`sharded_writes`], and `source` is null or its text.
-pub unsafe fn is_required(writes: &[*mut Query], source: *const c_char) -> Result<bool, Report> {
+pub unsafe fn why_required(
+    writes: &[*mut Query],
+    source: *const c_char,
+) -> Result<Option<&'static str>, Report> {
     // SAFETY: `source` is a C string, and the parts are valid queries.
     unsafe {
         for &part in writes {
             let is_action = !source.is_null()
                 && CStr::from_ptr(source).to_bytes().starts_with(VIA_PARENT.as_bytes());
-            if is_action || is_required_by(part)? {
-                return Ok(true);
+            if is_action || may_move_rows(part)? {
+                return Ok(Some("it assigns to a distribution column"));
+            }
+            if has_delegated_action(part)? {
+                return Ok(Some("its foreign keys act on rows whose BEFORE triggers fire here"));
             }
         }
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Has a statement write via the parent. That includes all parts that update or delete rows of sharded tables, since the
@@ -123,12 +129,51 @@ pub unsafe fn sharded_writes(query: *mut Query) -> Result<Vec<*mut Query>, Repor
     Ok(found)
 }
 
-/// Whether one part of a statement, or a BEFORE trigger of it, may give a row other distribution columns. The same
-/// goes for putting a row into a range under a key between nodes, since a node cannot report rows that it routes itself.
+/// Whether one part of a statement has to write via the parent.
 ///
 /// # Safety
 /// `part` is a valid query that writes a table.
 pub unsafe fn is_required_by(part: *mut Query) -> Result<bool, Report> {
+    // SAFETY: `part` is a valid query that writes a table.
+    unsafe { Ok(may_move_rows(part)? || has_delegated_action(part)?) }
+}
+
+/// Whether one part of a statement updates or deletes rows for which [`references::has_delegated_action`].
+///
+/// SAFETY: `part` is a valid query that writes a table.
+unsafe fn has_delegated_action(part: *mut Query) -> Result<bool, Report> {
+    use CmdType::{CMD_DELETE, CMD_UPDATE};
+    // SAFETY: the parser has locked the result relation, and the lists hold actions and target entries.
+    unsafe {
+        let rel = (*entry_at((*part).rtable, (*part).resultRelation)).relid;
+        if registry()?.table_of(rel).is_none() {
+            return Ok(false);
+        }
+        let upsert = (*part).onConflict.as_ref().filter(|it| it.action == ONCONFLICT_UPDATE);
+        let changes = cells::<pg_sys::MergeAction>((*part).mergeActionList)
+            .map(|it| ((*it).commandType, (*it).targetList))
+            .chain(upsert.map(|it| (CMD_UPDATE, it.onConflictSet)))
+            .chain([((*part).commandType, (*part).targetList)]);
+        for (command, assignments) in changes.filter(|it| matches!(it.0, CMD_UPDATE | CMD_DELETE)) {
+            let is_changed = |name: &str| {
+                let number = syscache::column_number(rel, name);
+                command == CMD_DELETE
+                    || cells::<TargetEntry>(assignments)
+                        .any(|it| !(*it).resjunk && (*it).resno == number)
+            };
+            if references::has_delegated_action(rel, command, is_changed)? {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Whether one part of a statement, or a BEFORE trigger of it, may give a row other distribution columns. The same
+/// goes for putting a row into a range under a key between nodes, since a node cannot report rows that it routes itself.
+///
+/// SAFETY: `part` is a valid query that writes a table.
+unsafe fn may_move_rows(part: *mut Query) -> Result<bool, Report> {
     // SAFETY: the parser has locked the result relation.
     unsafe {
         let rel = (*entry_at((*part).rtable, (*part).resultRelation)).relid;

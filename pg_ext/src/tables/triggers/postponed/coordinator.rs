@@ -42,30 +42,76 @@ impl Drop for Postponing {
     }
 }
 
-/// The tables whose rows on other nodes a statement may change before its last request, each with whether other rows
-/// may have to follow before its foreign keys hold.
+/// Why a statement may send a node several requests that write a table.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Steps {
+    /// It inserts several rows.
+    Insertions,
+    /// It updates or deletes rows one by one, also by ON CONFLICT.
+    Changes,
+    /// It has several parts that write, or writes via the parent.
+    Parts,
+}
+
+/// The tables whose rows on other nodes a statement may write before its last request.
 ///
 /// SAFETY: `statement` has been started, and outlives the result.
 #[allow(unsafe_code)]
-unsafe fn changed_in_steps(
+unsafe fn written_in_steps(
     statement: *mut QueryDesc,
     is_via_parent: bool,
-) -> impl Iterator<Item = (u32, bool)> {
+) -> impl Iterator<Item = (u32, Steps)> {
     // SAFETY: the result relations of all parts of a started statement are open, and so are their roots.
     unsafe {
-        let has_parts = is_via_parent || (*(*statement).plannedstmt).hasModifyingCTE;
-        let is_meant = move |info: &&ResultRelInfo| match has_parts {
-            true => {
+        let steps = match is_via_parent || (*(*statement).plannedstmt).hasModifyingCTE {
+            true => Some(Steps::Parts),
+            false => steps_of_insert((*(*statement).plannedstmt).planTree),
+        };
+        // Such statements open their partitions only when they route a row.
+        let is_meant = move |info: &&ResultRelInfo| match steps {
+            Some(_) => {
                 (*(*info.ri_RelationDesc).rd_rel).relkind as u8 == pg_sys::RELKIND_PARTITIONED_TABLE
             }
-            false => !info.ri_FdwRoutine.is_null() && !info.ri_usesFdwDirectModify,
+            None => !info.ri_FdwRoutine.is_null() && !info.ri_usesFdwDirectModify,
         };
         cells::<ResultRelInfo>((*(*statement).estate).es_opened_result_relations)
             .map(|info| &*info)
             .filter(is_meant)
             .map(|info| info.ri_RootResultRelInfo.as_ref().unwrap_or(info))
-            .map(move |root| ((*root.ri_RelationDesc).rd_id.to_u32(), has_parts))
+            .map(move |root| {
+                ((*root.ri_RelationDesc).rd_id.to_u32(), steps.unwrap_or(Steps::Changes))
+            })
     }
+}
+
+/// The steps of a plan, if it is that of an INSERT that may have several rows.
+///
+/// SAFETY: `plan` is valid.
+#[allow(unsafe_code)]
+unsafe fn steps_of_insert(plan: *const pg_sys::Plan) -> Option<Steps> {
+    use pg_sys::NodeTag::{T_ModifyTable, T_Result};
+    // SAFETY: the cast follows the tag, and such a node has a subplan.
+    let (write, source) = unsafe {
+        ((*plan).type_ == T_ModifyTable)
+            .then(|| (&*plan.cast::<pg_sys::ModifyTable>(), &*(*plan).lefttree))?
+    };
+    let is_one_row = source.type_ == T_Result && source.lefttree.is_null();
+    let updates = write.onConflictAction == pg_sys::OnConflictAction::ONCONFLICT_UPDATE;
+    (write.operation == pg_sys::CmdType::CMD_INSERT && !is_one_row).then_some(if updates {
+        Steps::Changes
+    } else {
+        Steps::Insertions
+    })
+}
+
+/// Whether a node could enforce a constraint of a table too early, between two steps.
+fn depends_on_later_steps(table: pg_sys::Oid, steps: Steps) -> Result<bool, Report> {
+    if steps == Steps::Insertions {
+        return references::references_itself(table);
+    }
+    Ok(references::key_with_action_on(table)?.is_some()
+        || references::has_constraint_across_rows(table)?
+        || steps == Steps::Parts && references::has_keys_on_nodes(table)?)
 }
 
 /// Whether [`begin`] has anything to check. Cheap, and raises nothing.
@@ -75,7 +121,7 @@ unsafe fn changed_in_steps(
 #[allow(unsafe_code)]
 pub unsafe fn concerns(statement: *mut QueryDesc, is_via_parent: bool) -> bool {
     // SAFETY: the iterator ends here.
-    unsafe { changed_in_steps(statement, is_via_parent) }.next().is_some()
+    unsafe { written_in_steps(statement, is_via_parent) }.next().is_some()
 }
 
 /// Has the triggers postponed if a constraint of one of the statement's tables needs that.
@@ -97,10 +143,11 @@ pub unsafe fn begin(statement: *mut QueryDesc, is_via_parent: bool) -> Result<()
         let is_part_of_caller = is_via_parent && executor::leaves_triggers_to_caller(estate);
         // A row that one action moves may still have an old value for the next one.
         let is_action = is_part_of_caller || is_via_parent && references::is_acting();
-        for (table, has_parts) in BTreeSet::from_iter(changed_in_steps(statement, is_via_parent)) {
-            if references::key_with_action_on(table.into())?.is_some()
-                || references::has_deferrable_index(table.into())?
-                || has_parts && references::has_keys_on_nodes(table.into())?
+        for (table, steps) in BTreeSet::from_iter(written_in_steps(statement, is_via_parent)) {
+            if registry.table_of(table.into()).is_none() {
+                continue;
+            }
+            if depends_on_later_steps(table.into(), steps)?
                 || (writes_replicated || is_action)
                     && references::has_key_to_replicated(table.into())?
             {
