@@ -149,3 +149,21 @@ fn an_upsert_or_merge_may_swap_the_values_of_a_deferrable_key() -> anyhow::Resul
     add_trigger(&twins, "seat")?;
     twins.compare(&statements, &contents(&["seat"]))
 }
+
+#[test]
+fn a_key_stays_deferred_when_it_is_renamed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = tenants(&cluster)?;
+    twins.create(
+        "CREATE TABLE seat (k int, code int CONSTRAINT old UNIQUE DEFERRABLE)",
+        COLOCATED,
+    )?;
+    twins.compare(
+        &[
+            "INSERT INTO seat SELECT k, k FROM tenant",
+            "BEGIN; SET CONSTRAINTS old DEFERRED; ALTER TABLE seat RENAME CONSTRAINT old TO new;
+             UPDATE seat SET code = 2 WHERE k = 1; UPDATE seat SET code = 1 WHERE k = 2; COMMIT",
+        ],
+        &contents(&["seat"]),
+    )
+}

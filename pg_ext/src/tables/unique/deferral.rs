@@ -2,15 +2,17 @@
 
 use std::cell::{Cell, RefCell};
 
-use pg::{session, transaction};
-use pgrx::pg_sys::SubTransactionId;
+use pg::rows::parse_all;
+use pg::{Report, session, transaction};
+use pgrx::pg_sys::{self, Oid, SubTransactionId};
 
 use super::key::Key;
+use crate::catalog::queries;
 
 /// One SET CONSTRAINTS.
 struct Mode {
-    /// The named constraints; `None` for ALL.
-    names: Option<Vec<String>>,
+    /// The indexes of the named constraints, whose names may change; `None` for ALL.
+    indexes: Option<Vec<Oid>>,
     is_deferred: bool,
     set_in: SubTransactionId,
 }
@@ -22,9 +24,22 @@ thread_local! {
 }
 
 /// Records a SET CONSTRAINTS command.
-pub fn record(names: Option<Vec<String>>, is_deferred: bool) {
+pub fn record(names: Option<Vec<String>>, is_deferred: bool) -> Result<(), Report> {
+    let indexes = names.map(indexes_of).transpose()?;
     let set_in = transaction::subtransaction_id();
-    MODES.with_borrow_mut(|modes| modes.push(Mode { names, is_deferred, set_in }));
+    MODES.with_borrow_mut(|modes| modes.push(Mode { indexes, is_deferred, set_in }));
+    Ok(())
+}
+
+/// The indexes of the deferrable keys that have these names.
+fn indexes_of(names: Vec<String>) -> Result<Vec<Oid>, Report> {
+    parse_all(&queries::read_latest(
+        pg_sys::IndexRelationId,
+        "SELECT conindid FROM pg_catalog.pg_constraint
+         WHERE conname OPERATOR(pg_catalog.=) ANY ($1::pg_catalog.name[])
+           AND condeferrable AND contype OPERATOR(pg_catalog.=) ANY ('{p,u}')",
+        &[names.into()],
+    )?)
 }
 
 /// Whether changes of a key are not due when a statement ends. One that a trigger runs ends before the
@@ -51,7 +66,7 @@ pub fn forget_due() {
 /// Whether changes of a key wait for the end of the transaction.
 pub fn is_deferred(key: &Key) -> bool {
     let Some(initially) = key.deferral else { return false };
-    let is_meant = |mode: &&Mode| mode.names.as_ref().is_none_or(|it| it.contains(&key.name()));
+    let is_meant = |mode: &&Mode| mode.indexes.as_ref().is_none_or(|it| it.contains(&key.index));
     MODES.with_borrow(|modes| modes.iter().rfind(is_meant).map_or(initially, |it| it.is_deferred))
 }
 

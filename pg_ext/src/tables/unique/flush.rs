@@ -97,7 +97,7 @@ pub fn flush_table(rel: pg_sys::Oid) -> Result<(), Report> {
 
 /// Records a SET CONSTRAINTS and flushes what has become due. `None` stands for ALL.
 pub fn set_constraints(names: Option<Vec<String>>, are_deferred: bool) -> Result<(), Report> {
-    deferral::record(names, are_deferred);
+    deferral::record(names, are_deferred)?;
     if are_deferred { Ok(()) } else { flush_unless(is_deferred) }
 }
 
