@@ -20,13 +20,13 @@ use crate::schema_change;
 use crate::tables::triggers::postponed::participant;
 use crate::tables::{references, replicated, row_log, sequence, triggers, unique};
 use crate::txn::sync_commit::{catalog_locks, wait};
-use crate::txn::{advisory, gate, postmaster_death, snapshot, statement_snapshot};
+use crate::txn::{advisory, gate, held_cursors, postmaster_death, snapshot, statement_snapshot};
 
 /// A step may raise an error that jumps over its caller's frame.
 type Step = unsafe fn(XactEvent::Type);
 type SubtransactionStep = unsafe fn(SubXactEvent::Type, Subtransaction);
 
-const AT_TRANSACTION: [Step; 24] = [
+const AT_TRANSACTION: [Step; 25] = [
     // Flushes what deferred triggers have recorded for unique keys, before any other step reads it.
     unique::at_transaction,
     // Flushes what was recorded for foreign keys, then checks the deferred ones on other nodes.
@@ -56,6 +56,7 @@ const AT_TRANSACTION: [Step; 24] = [
     schema_change::at_transaction,
     row_log::at_transaction,
     triggers::at_transaction,
+    held_cursors::at_transaction,
     cached_keys::at_transaction,
     error_context::at_transaction,
     // The effective user is reset after all work for that user.

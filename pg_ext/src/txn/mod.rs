@@ -5,6 +5,7 @@ pub mod advisory;
 pub mod counters;
 pub mod deadlock;
 pub mod gate;
+pub mod held_cursors;
 pub mod in_doubt;
 pub mod old_snapshots;
 pub mod postmaster_death;

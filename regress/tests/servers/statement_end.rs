@@ -1,6 +1,6 @@
 //! Keys are enforced when the client's statement or transaction ends, however many requests a node gets for it.
 
-use regress::TestCluster;
+use regress::{TestCluster, key_on_node};
 
 use crate::twins::Twins;
 use crate::via_parent::contents;
@@ -166,4 +166,29 @@ fn a_key_stays_deferred_when_it_is_renamed() -> anyhow::Result<()> {
         ],
         &contents(&["seat"]),
     )
+}
+
+#[test]
+fn a_failed_commit_closes_the_cursors_that_its_transaction_has_declared() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE TABLE seat (k int, code int UNIQUE DEFERRABLE INITIALLY DEFERRED) WITH (distributed_by = 'k', num_parts = 6);
+         INSERT INTO seat VALUES (1, 1)",
+    )?;
+    session.run("DECLARE earlier CURSOR WITH HOLD FOR SELECT k FROM seat")?;
+    session.run("BEGIN")?;
+    assert_eq!(
+        session.failure("DECLARE earlier CURSOR WITH HOLD FOR SELECT")?.code().code(),
+        "42P03"
+    );
+    session.run("ROLLBACK")?;
+    let other = key_on_node(&cluster, "seat", 2)?;
+    let own = key_on_node(&cluster, "seat", 1)?;
+    session.run(&format!("BEGIN; INSERT INTO seat VALUES ({own}, 2), ({other}, 2)"))?;
+    session.run("DECLARE failed CURSOR WITH HOLD FOR SELECT k FROM seat")?;
+    assert_eq!(session.failure("COMMIT")?.code().code(), "23505");
+    assert_eq!(session.failure("FETCH ALL FROM failed")?.code().code(), "34000");
+    assert_eq!(session.value("FETCH ALL FROM earlier")?, "1");
+    Ok(())
 }

@@ -15,9 +15,9 @@ use crate::ddl::{self, Finish, Reach, Received, Step};
 use crate::entry::utility;
 use crate::tables::references;
 use crate::tables::unique::{self, KeyMaintenance};
-use crate::txn::advisory;
 use crate::txn::statement_snapshot::CopySnapshot;
 use crate::txn::sync_commit::wait;
+use crate::txn::{advisory, held_cursors};
 
 /// The hook that was there before us.
 static mut PREVIOUS: pg_sys::ProcessUtility_hook_type = None;
@@ -104,6 +104,7 @@ unsafe extern "C-unwind" fn process_utility(
             };
             // A ROLLBACK may free its own statement.
             let outdates_plans = changed_names::outdates_plans((*decision.statement).utilityStmt);
+            let held_cursor = held_cursors::declared_by((*decision.statement).utilityStmt);
             // An error leaves this as it is: the next statement sets it again.
             let outer = ddl::enter(decision.reach);
             let copied = fdw::begin_counting();
@@ -121,6 +122,9 @@ unsafe extern "C-unwind" fn process_utility(
             );
             if let Some(snapshot) = snapshot {
                 guarded(|| snapshot.end());
+            }
+            if let Some(name) = held_cursor {
+                held_cursors::record(name);
             }
             if outdates_plans {
                 guarded(changed_names::invalidate_plans);
