@@ -249,15 +249,18 @@ impl Comparison {
 
     fn judge(&self, node: usize, how: &Execution, marked: &str) -> anyhow::Result<Verdict> {
         // Which of several constraints, policies and check options a statement meets first is open.
-        let is_violation =
-            |code: &str| code.starts_with("23") || ["42501", "44000"].contains(&code);
+        let is_violation = |(code, message): &(String, String)| {
+            code.starts_with("23")
+                || ["42501", "44000"].contains(&code.as_str())
+                || message.starts_with("conflicting row is not visible through view")
+        };
         let expected = how.run(&self.plain, marked)?;
-        if expected.as_ref().is_err_and(|(code, _)| !is_violation(code)) {
+        if expected.as_ref().is_err_and(|error| !is_violation(error)) {
             return Ok(Verdict::Invalid);
         }
         Ok(match how.run(&self.nodes[node], marked)? {
             found if found == expected => Verdict::Agreed,
-            Err((code, _)) if is_violation(&code) && expected.is_err() => Verdict::Agreed,
+            Err(error) if is_violation(&error) && expected.is_err() => Verdict::Agreed,
             Err((code, message)) if code == "0A000" => Verdict::Refused(message),
             found => {
                 let text = format!(
