@@ -129,6 +129,7 @@ impl From<Error> for ErrorReport {
     /// destructors with [`callback`](super::callback) keep everything.
     fn from(error: Error) -> ErrorReport {
         let report = ErrorFields::from(error);
+        report.clone().note();
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         let sqlstate = PgSqlErrorCode::from(report.sqlstate);
         let mut ereport = ErrorReport::new(sqlstate, text(report.message), "shardman");
@@ -209,7 +210,7 @@ impl From<CaughtError> for ErrorFields {
             hint: ereport.hint().map(|h| h.as_bytes().to_vec()),
             ..ErrorFields::default()
         }
-        .with_noted_names()
+        .with_noted_fields()
     }
 }
 
@@ -218,17 +219,18 @@ thread_local! {
     static NOTED: RefCell<Option<ErrorFields>> = const { RefCell::new(None) };
 }
 
-/// Records which schema, table, column, type and constraint an error names that is being raised: pgrx loses them where
-/// it catches one.
+/// Records the SQLSTATE of an error that is being raised, and which schema, table, column, type and constraint it names.
+/// Where pgrx catches an error it loses the names, and turns a SQLSTATE that it does not know into XX000. Returns the
+/// SQLSTATE that the error had at first.
 ///
 /// # Safety
 /// A valid report.
-pub unsafe fn note_names(report: &ErrorData) {
+pub unsafe fn note_error(report: &ErrorData) -> i32 {
     // SAFETY: the fields of a valid report are null or C strings.
     let copy = |text: *const c_char| unsafe {
         (!text.is_null()).then(|| CStr::from_ptr(text).to_bytes().to_vec())
     };
-    NOTED.set(Some(ErrorFields {
+    let fields = ErrorFields {
         sqlstate: report.sqlerrcode,
         message: copy(report.message).unwrap_or_default(),
         schema: copy(report.schema_name),
@@ -237,18 +239,30 @@ pub unsafe fn note_names(report: &ErrorData) {
         datatype: copy(report.datatype_name),
         constraint: copy(report.constraint_name),
         ..ErrorFields::default()
-    }));
+    };
+    let sqlstate = fields.original().map_or(fields.sqlstate, |it| it.sqlstate);
+    ErrorFields { sqlstate, ..fields }.note();
+    sqlstate
 }
 
 impl ErrorFields {
-    fn with_noted_names(self) -> ErrorFields {
-        NOTED.with_borrow(|noted| match noted {
-            Some(noted) if (noted.sqlstate, &noted.message) == (self.sqlstate, &self.message) => {
-                let ErrorFields { level, detail, hint, context, .. } = self;
-                ErrorFields { level, detail, hint, context, ..noted.clone() }
-            }
-            _ => self,
+    /// Records an error that is about to pass through pgrx.
+    pub(super) fn note(self) {
+        NOTED.set(Some(self));
+    }
+
+    /// The error that was recorded last, if this one is what pgrx has made of it.
+    fn original(&self) -> Option<ErrorFields> {
+        NOTED.with_borrow(Clone::clone).filter(|noted| {
+            let codes = [noted.sqlstate, PgSqlErrorCode::from(noted.sqlstate) as i32];
+            codes.contains(&self.sqlstate) && noted.message == self.message
         })
+    }
+
+    fn with_noted_fields(self) -> ErrorFields {
+        let Some(original) = self.original() else { return self };
+        let ErrorFields { level, detail, hint, context, .. } = self;
+        ErrorFields { level, detail, hint, context, ..original }
     }
 }
 

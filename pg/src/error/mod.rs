@@ -11,7 +11,7 @@ pub mod report;
 mod sqlstate;
 
 pub use border::{callback, emit, quietly, raise};
-pub use fields::{ErrorFields, note_names};
+pub use fields::{ErrorFields, note_error};
 pub use kinds::Error;
 pub use remote::RemoteError;
 pub use sqlstate::SqlState;

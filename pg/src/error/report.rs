@@ -86,6 +86,9 @@ impl Report {
 
     /// Raises ERROR. Never call it from Drop or from a COMMIT callback.
     pub fn raise(self) -> ! {
+        if let Some(remote) = self.remote {
+            ErrorFields::from(*remote).note();
+        }
         let report = ErrorReport::new(self.code, self.message, "shardman");
         let report = match self.detail {
             Some(detail) => report.set_detail(detail),

@@ -156,3 +156,33 @@ fn a_violation_shows_no_values_that_the_user_may_not_read() -> anyhow::Result<()
     }
     Ok(())
 }
+
+#[test]
+fn a_sqlstate_of_the_users_own_passes_through_actions_and_keys() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    session.run(
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN RAISE 'locked' USING ERRCODE = 'U0001', COLUMN = 'id'; END $$;
+         CREATE FUNCTION checked(n int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$
+         BEGIN IF n < 0 THEN RAISE 'negative' USING ERRCODE = 'U0002'; END IF; RETURN n; END $$;
+         CREATE TABLE parent (id int PRIMARY KEY, code int) WITH (distributed_by = 'id', num_parts = 4);
+         CREATE UNIQUE INDEX ON parent (checked(code));
+         CREATE TABLE near (id int REFERENCES parent ON UPDATE CASCADE) WITH (distributed_by = 'id', colocate_with = 'parent');
+         CREATE TABLE far (id int, parent int REFERENCES parent ON DELETE CASCADE) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO parent VALUES (1, 1), (2, 2); INSERT INTO near VALUES (1); INSERT INTO far VALUES (1, 2);
+         CREATE TRIGGER refuse BEFORE UPDATE ON near FOR EACH ROW EXECUTE FUNCTION refuse();
+         CREATE TRIGGER refuse BEFORE DELETE ON far FOR EACH ROW EXECUTE FUNCTION refuse()",
+    )?;
+    for session in [&session, &cluster.session(2)?] {
+        for statement in
+            ["DELETE FROM parent WHERE id = 2", "UPDATE parent SET id = 3 WHERE id = 1"]
+        {
+            let error = session.failure(statement)?;
+            assert_eq!((error.code().code(), error.column()), ("U0001", Some("id")), "{statement}");
+        }
+        let error = session.failure("INSERT INTO parent VALUES (5, -1) ON CONFLICT DO NOTHING")?;
+        assert_eq!(error.code().code(), "U0002");
+    }
+    Ok(())
+}

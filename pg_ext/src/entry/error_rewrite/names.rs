@@ -19,8 +19,8 @@ use crate::tables::{references, unique};
 /// What the names of partitions and of their indexes begin with, in a message.
 const QUOTED_LEAF: &[u8] = b"\"shard_";
 
-/// Gives the open report the user's names, if it is about a constraint or a lock on rows. Records the names of any
-/// error, so that they survive if it is caught and raised again.
+/// Gives the open report the user's names, if it is about a constraint or a lock on rows. Records the names and the
+/// SQLSTATE of any error, so that they survive if it is caught and raised again.
 ///
 /// # Safety
 /// Called by errfinish.
@@ -55,7 +55,7 @@ pub unsafe fn rewrite_constraint_names() {
         ddl::explain_missing_large_object(&*report);
         pg_sys::CurrentMemoryContext = reporting;
         if (*report).elevel >= pg_sys::PGERROR as i32 {
-            error::note_names(&*report);
+            raw::errcode(error::note_error(&*report));
         }
         raw::FreeErrorData(report);
     }
