@@ -40,7 +40,7 @@ pub use direct_plan::plan_direct;
 pub use explain::explain_modify;
 pub use pipeline::modified_by_trigger;
 pub use plan::{add_update_targets, is_updatable, plan_modify};
-pub use readers::{Readers, note_readers_of_copy};
+pub use readers::{Readers, has_effects, note_readers_of_copy};
 pub use remote_writer::{ChangedRows, RemoteWriter, RowChange, Writing};
 pub use reported::{process_reports, process_reports_now};
 pub use row_locker::refetch;

@@ -21,7 +21,7 @@ use crate::shippable::{is_users_volatile, sees_inserted_rows};
 /// Marks a plan that calls a function which may read the rows inserted so far. The mark is stored among the plan's
 /// dependencies, where PostgreSQL takes it for the id of a cache that never changes.
 const HAS_READERS: i32 = -1;
-/// Marks, like [`HAS_READERS`], a plan that inserts rows and calls any user-defined volatile function.
+/// Marks, like [`HAS_READERS`], a plan that writes and calls any user-defined volatile function.
 const HAS_EFFECTS: i32 = -2;
 
 /// PostgreSQL's functions that run a query under the snapshot of their statement.
@@ -49,7 +49,7 @@ thread_local! {
 pub struct Readers {
     /// A function that may read the rows which the statement has inserted.
     of_inserted_rows: bool,
-    /// Any volatile function of a user's, in a statement that inserts rows.
+    /// Any volatile function of a user's, in a statement that writes.
     with_effects: bool,
     /// One of [`RUN_QUERIES`].
     built_in: bool,
@@ -65,8 +65,9 @@ impl Readers {
         // SAFETY: a valid query is a node.
         unsafe {
             let inserts = (*query).commandType == CmdType::CMD_INSERT || (*query).hasModifyingCTE;
+            let writes = inserts || (*query).resultRelation > 0;
             Readers {
-                with_effects: inserts && calls_any(query.cast(), is_users_volatile),
+                with_effects: writes && calls_any(query.cast(), is_users_volatile),
                 of_inserted_rows: inserts && calls_any(query.cast(), sees_inserted_rows),
                 built_in: calls_any(query.cast(), runs_queries),
             }
@@ -179,7 +180,7 @@ pub unsafe fn has_readers(estate: *mut pg_sys::EState, table: pg_sys::Oid) -> bo
     noted.unwrap_or_else(|| COPIED_WITH_READERS.with_borrow(|tables| tables.contains(&table)))
 }
 
-/// Whether an INSERT calls a volatile function of a user's.
+/// Whether a statement writes, and calls a volatile function of a user's.
 ///
 /// # Safety
 /// `estate` is null or belongs to a running statement.

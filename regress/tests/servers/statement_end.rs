@@ -89,6 +89,56 @@ fn an_inserted_row_may_reference_a_later_one() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_function_of_a_statement_may_supply_the_rows_that_it_references() -> anyhow::Result<()> {
+    for options in [COLOCATED, "replicated"] {
+        let cluster = TestCluster::up(3)?;
+        let twins = tenants(&cluster)?;
+        twins.create("CREATE TABLE shelf (k int, n int, PRIMARY KEY (k, n))", options)?;
+        twins.create(
+            "CREATE TABLE book (k int, id int, n int, FOREIGN KEY (k, n) REFERENCES shelf)",
+            COLOCATED,
+        )?;
+        let on_first_node =
+            |statement: &str| twins.compare(&[statement], &contents(&["shelf", "book"]));
+        on_first_node(
+            "CREATE FUNCTION supply(int, int) RETURNS int LANGUAGE sql AS 'INSERT INTO shelf VALUES ($1, $2) ON CONFLICT DO NOTHING; SELECT 1'",
+        )?;
+        on_first_node("INSERT INTO book SELECT k, 1, 1 FROM tenant RETURNING supply(k, n)")?;
+        on_first_node("UPDATE book SET n = 2 RETURNING supply(k, n)")?;
+        for k in 1..=6 {
+            on_first_node(&format!("INSERT INTO book VALUES ({k}, 2, 3) RETURNING supply(k, n)"))?;
+        }
+        on_first_node(
+            "CREATE FUNCTION late() RETURNS trigger LANGUAGE plpgsql AS $$
+             BEGIN IF NEW.id = 4 THEN PERFORM supply(NEW.k, NEW.n); END IF; RETURN NEW; END $$",
+        )?;
+        on_first_node(
+            "CREATE TRIGGER late BEFORE INSERT ON book FOR EACH ROW EXECUTE FUNCTION late()",
+        )?;
+        let rows = "SELECT k, id FROM tenant, generate_series(3, 4) AS id ORDER BY id";
+        on_first_node(&format!("INSERT INTO book SELECT *, 4 FROM ({rows}) AS s"))?;
+        on_first_node(&format!(
+            "MERGE INTO book USING ({rows}) AS s ON s.k = book.k AND book.n = 5 WHEN NOT MATCHED THEN INSERT VALUES (k, id, 5)"
+        ))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_cascade_of_an_upsert_follows_the_functions_in_its_returning() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = tenants(&cluster)?;
+    create_tree(&twins, "", "ON UPDATE CASCADE")?;
+    let look = contents(&["tree"]);
+    let detach = "CREATE FUNCTION detach(int) RETURNS void LANGUAGE sql AS 'UPDATE tree SET up = NULL WHERE (k, up) = ($1, 1)'";
+    twins.compare(&[detach, CHAINS], &look)?;
+    (1..=6).try_for_each(|k| {
+        let upsert = format!("INSERT INTO tree VALUES ({k}, 1) ON CONFLICT (k, n) DO UPDATE SET n = 7 RETURNING detach(k)");
+        twins.compare(&[&upsert], &look)
+    })
+}
+
+#[test]
 fn a_cascade_leaves_the_rows_that_its_merge_gives_another_reference() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let twins = tenants(&cluster)?;

@@ -93,8 +93,7 @@ pub unsafe fn why_via_parent(query: *mut pg_sys::Query) -> Result<Option<&'stati
             Some("it inserts or moves rows, and updates others by a sub-select")
         } else if actions().any(fires_here) && ranges::has_ranges(table.oid())? {
             Some("its target has ranges, and BEFORE triggers that fire here")
-        } else if actions().any(fires_here) && references::has_constraint_across_rows(table.oid())?
-        {
+        } else if actions().any(fires_here) && references::has_constraint_on_nodes(table.oid())? {
             // The nodes would get the rows one by one, and enforce the constraints after each.
             Some("its target has keys that wait for its end, and BEFORE triggers that fire here")
         } else {

@@ -47,9 +47,9 @@ pub use enforcement::{enforce_pending, is_acting};
 pub use key::End;
 pub use pending::{at_subtransaction, at_transaction, has_pending_changes, leave_to_statement};
 pub use scope::{
-    has_constraint_across_rows, has_key_to_replicated, has_keys_on_nodes, has_moving_action,
-    key_against_moves, key_with_action_on, range_column_under_keys, references_itself,
-    restore_triggers, stays_on_a_node,
+    has_constraint_across_rows, has_constraint_on_nodes, has_key_to_replicated, has_keys_on_nodes,
+    has_moving_action, key_against_moves, key_with_action_on, range_column_under_keys,
+    references_itself, restore_triggers, stays_on_a_node,
 };
 pub use trigger::record_move;
 pub use validation::{check_after_bulk_change, check_new};

@@ -120,6 +120,11 @@ pub fn has_constraint_across_rows(rel: pg_sys::Oid) -> Result<bool, Report> {
     Ok(first_key(rel, keys_on_nodes_where!("k.confrelid"))?.is_some() || has_deferrable_index(rel)?)
 }
 
+/// Whether a table has a constraint on its nodes that depends on rows which a trigger or function could write.
+pub fn has_constraint_on_nodes(rel: pg_sys::Oid) -> Result<bool, Report> {
+    Ok(has_keys_on_nodes(rel)? || has_key_to_replicated(rel)? || has_deferrable_index(rel)?)
+}
+
 /// Whether a sharded table has a foreign key to a replicated one.
 pub fn has_key_to_replicated(rel: pg_sys::Oid) -> Result<bool, Report> {
     let query = "SELECT k.conname FROM pg_catalog.pg_constraint AS k

@@ -8,7 +8,7 @@ use cluster::metadata::LogVersion;
 use fdw::session::Everywhere;
 use pg::lists::cells;
 use pg::{Report, executor};
-use pgrx::pg_sys::{self, CommandId, QueryDesc, ResultRelInfo};
+use pgrx::pg_sys::{self, CmdType, CommandId, QueryDesc, ResultRelInfo};
 
 use super::{FIRE, FIRE_SOME};
 use crate::catalog::{database, registry};
@@ -45,7 +45,7 @@ impl Drop for Postponing {
 /// Why a statement may send a node several requests that write a table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Steps {
-    /// It inserts several rows.
+    /// It inserts rows.
     Insertions,
     /// It updates or deletes rows one by one, also by ON CONFLICT.
     Changes,
@@ -65,7 +65,7 @@ unsafe fn written_in_steps(
     unsafe {
         let steps = match is_via_parent || (*(*statement).plannedstmt).hasModifyingCTE {
             true => Some(Steps::Parts),
-            false => steps_of_insert((*(*statement).plannedstmt).planTree),
+            false => steps_of_insert(statement),
         };
         // Such statements open their partitions only when they route a row.
         let is_meant = move |info: &&ResultRelInfo| match steps {
@@ -84,24 +84,42 @@ unsafe fn written_in_steps(
     }
 }
 
-/// The steps of a plan, if it is that of an INSERT that may have several rows.
+/// The steps of a statement, if it is an INSERT in which a row may be followed by another, or by a function that writes.
 ///
-/// SAFETY: `plan` is valid.
+/// SAFETY: `statement` has been started.
 #[allow(unsafe_code)]
-unsafe fn steps_of_insert(plan: *const pg_sys::Plan) -> Option<Steps> {
+unsafe fn steps_of_insert(statement: *mut QueryDesc) -> Option<Steps> {
     use pg_sys::NodeTag::{T_ModifyTable, T_Result};
-    // SAFETY: the cast follows the tag, and such a node has a subplan.
-    let (write, source) = unsafe {
-        ((*plan).type_ == T_ModifyTable)
-            .then(|| (&*plan.cast::<pg_sys::ModifyTable>(), &*(*plan).lefttree))?
-    };
-    let is_one_row = source.type_ == T_Result && source.lefttree.is_null();
-    let updates = write.onConflictAction == pg_sys::OnConflictAction::ONCONFLICT_UPDATE;
-    (write.operation == pg_sys::CmdType::CMD_INSERT && !is_one_row).then_some(if updates {
-        Steps::Changes
-    } else {
-        Steps::Insertions
-    })
+    // SAFETY: a started statement has a plan. The cast follows the tag, and such a node has a subplan.
+    unsafe {
+        let planned = &*(*statement).plannedstmt;
+        let write = ((*planned.planTree).type_ == T_ModifyTable)
+            .then(|| &*planned.planTree.cast::<pg_sys::ModifyTable>())
+            .filter(|it| it.operation == CmdType::CMD_INSERT)?;
+        let source = &*write.plan.lefttree;
+        let is_one_row = source.type_ == T_Result && source.lefttree.is_null();
+        if is_one_row && !(planned.hasReturning && fdw::has_effects((*statement).estate)) {
+            return None;
+        }
+        let updates = write.onConflictAction == pg_sys::OnConflictAction::ONCONFLICT_UPDATE;
+        Some(if updates { Steps::Changes } else { Steps::Insertions })
+    }
+}
+
+/// Whether functions of a statement, or BEFORE triggers of its table, may write between its steps.
+///
+/// SAFETY: `estate` is running, and has locked `table`.
+#[allow(unsafe_code)]
+unsafe fn has_nested_steps(estate: *mut pg_sys::EState, table: pg_sys::Oid) -> bool {
+    use CmdType::{CMD_DELETE, CMD_INSERT, CMD_UPDATE};
+    // SAFETY: the triggers are read while the table is open.
+    unsafe {
+        let table = pgrx::PgRelation::open(table);
+        fdw::has_effects(estate)
+            || [CMD_INSERT, CMD_UPDATE, CMD_DELETE]
+                .into_iter()
+                .any(|command| fdw::fire_before(table.trigdesc, command))
+    }
 }
 
 /// Whether a node could enforce a constraint of a table too early, between two steps.
@@ -148,6 +166,8 @@ pub unsafe fn begin(statement: *mut QueryDesc, is_via_parent: bool) -> Result<()
                 continue;
             }
             if depends_on_later_steps(table.into(), steps)?
+                || has_nested_steps(estate, table.into())
+                    && references::has_constraint_on_nodes(table.into())?
                 || (writes_replicated || is_action)
                     && references::has_key_to_replicated(table.into())?
             {
