@@ -16,6 +16,7 @@ use pgrx::pg_sys::{self, CmdType, EState, ModifyTableState, ResultRelInfo, Tuple
 
 use super::conflict::{Conflict, VIEW_CONFLICT_CHECK};
 use super::insert::collected_in;
+use super::pipeline::modified_by_trigger;
 use super::policies::check_updated;
 use super::private::ModifyPrivate;
 use super::returning::Returning;
@@ -23,6 +24,7 @@ use super::state::{ModifyState, Shape};
 use super::transition;
 use crate::deparse::ALIAS;
 use crate::placement::{Placement, RemoteRelation};
+use crate::row_triggers;
 use crate::session::{self, Request, Slot, Statement};
 
 /// The number of ctid as a column.
@@ -213,6 +215,13 @@ impl Resolver {
                 Some(returning) => returning.store(&reply.rows, slot)?,
                 None => reply.affected() > 0,
             };
+            // The row is locked, so only a trigger on its node may skip it.
+            if !is_there
+                && session::has_nested_writes((*self.node).ps.state)
+                && !row_triggers::owner_changes_rows((*info).ri_RelationDesc, CmdType::CMD_UPDATE)
+            {
+                return Err(modified_by_trigger(CmdType::CMD_UPDATE));
+            }
             Ok(if is_there { slot } else { std::ptr::null_mut() })
         }
     }

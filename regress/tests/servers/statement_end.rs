@@ -201,6 +201,23 @@ fn an_upsert_or_merge_may_swap_the_values_of_a_deferrable_key() -> anyhow::Resul
 }
 
 #[test]
+fn an_upsert_fails_if_its_function_changes_the_conflicting_row() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let twins = tenants(&cluster)?;
+    twins.create("CREATE TABLE counter (k int PRIMARY KEY, n int)", COLOCATED)?;
+    let look = contents(&["counter"]);
+    let bump = "CREATE FUNCTION bump(int) RETURNS int LANGUAGE sql AS 'UPDATE counter SET n = n + 1 WHERE k = $1 RETURNING 10'";
+    twins.compare(&[bump, "INSERT INTO counter SELECT k, 0 FROM tenant"], &look)?;
+    for (k, changed) in (1..=6).flat_map(|k| [(k, k), (k, 1)]) {
+        let upsert = format!(
+            "INSERT INTO counter VALUES ({k}, 0) ON CONFLICT (k) DO UPDATE SET n = bump({changed})"
+        );
+        twins.compare(&[&upsert], &look)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_key_stays_deferred_when_it_is_renamed() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let twins = tenants(&cluster)?;
