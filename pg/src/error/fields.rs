@@ -151,11 +151,11 @@ impl From<Error> for ErrorReport {
 impl From<Error> for ErrorFields {
     fn from(error: Error) -> ErrorFields {
         match error {
-            Error::Refused(refusal) => ErrorFields {
-                detail: refusal.detail.map(String::into_bytes),
-                hint: refusal.hint.map(String::into_bytes),
-                ..ErrorFields::error(SqlState::from_packed(refusal.code as i32), refusal.message)
-            },
+            Error::Refused(refusal) => {
+                let fields = ErrorFields::error(refusal.sqlstate(), refusal.message);
+                let [detail, hint] = [refusal.detail, refusal.hint].map(|it| it.map(String::into_bytes));
+                ErrorFields { detail, hint, ..fields }
+            }
             Error::Remote { node, command, error } => ErrorFields::of_remote(
                 *error,
                 SqlState::INTERNAL.packed(),

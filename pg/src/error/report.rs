@@ -20,12 +20,21 @@ pub struct Report {
     /// What another node answered, with the fields that only a hook's border
     /// can pass on: schema, table, constraint, context.
     remote: Option<Box<Error>>,
+    /// The SQLSTATE that `code` was made from, which may be one that pgrx does not know.
+    original: Option<SqlState>,
 }
 
 impl Report {
     /// A report without detail and hint.
     pub fn new(code: PgSqlErrorCode, message: impl Into<String>) -> Self {
-        Report { code, message: message.into(), detail: None, hint: None, remote: None }
+        Report {
+            code,
+            message: message.into(),
+            detail: None,
+            hint: None,
+            remote: None,
+            original: None,
+        }
     }
 
     /// A report with SQLSTATE 0A000. A planner that fails with it leaves the statement to the next one.
@@ -46,6 +55,17 @@ impl Report {
     /// Replaces the SQLSTATE.
     pub fn code(self, code: PgSqlErrorCode) -> Self {
         Report { code, ..self }
+    }
+
+    /// Replaces the SQLSTATE by any, such as one that a user has raised.
+    pub fn with_sqlstate(self, sqlstate: SqlState) -> Self {
+        Report { code: PgSqlErrorCode::from(sqlstate.packed()), original: Some(sqlstate), ..self }
+    }
+
+    /// The SQLSTATE, also if `code` cannot hold it.
+    pub fn sqlstate(&self) -> SqlState {
+        let original = self.original.filter(|it| PgSqlErrorCode::from(it.packed()) == self.code);
+        original.unwrap_or(SqlState::from_packed(self.code as i32))
     }
 
     /// Sets the detail.
@@ -72,8 +92,7 @@ impl Report {
             Some(Error::CouldNotConnect { error: Some(error), .. }) => error.sqlstate,
             _ => None,
         };
-        let code = theirs.unwrap_or(SqlState::from_packed(self.code as i32));
-        code.as_str().to_owned()
+        theirs.unwrap_or(self.sqlstate()).as_str().to_owned()
     }
 
     /// The name of the node that raised the error, if it is a remote one.
@@ -86,8 +105,11 @@ impl Report {
 
     /// Raises ERROR. Never call it from Drop or from a COMMIT callback.
     pub fn raise(self) -> ! {
+        let sqlstate = self.sqlstate();
         if let Some(remote) = self.remote {
             ErrorFields::from(*remote).note();
+        } else if sqlstate.packed() != self.code as i32 {
+            ErrorFields::error(sqlstate, self.message.as_str()).note();
         }
         let report = ErrorReport::new(self.code, self.message, "shardman");
         let report = match self.detail {
@@ -123,33 +145,28 @@ impl From<pgrx::spi::Error> for Report {
     }
 }
 
+impl From<ErrorFields> for Report {
+    fn from(fields: ErrorFields) -> Self {
+        Report {
+            detail: fields.detail(),
+            hint: fields.hint(),
+            ..Report::internal(fields.message())
+        }
+        .with_sqlstate(SqlState::from_packed(fields.packed_sqlstate()))
+    }
+}
+
 impl From<Error> for Report {
     fn from(error: Error) -> Self {
-        let report = ErrorFields::from(error.clone());
-        Report {
-            code: PgSqlErrorCode::from(report.packed_sqlstate()),
-            message: report.message(),
-            detail: report.detail(),
-            hint: report.hint(),
-            remote: Some(Box::new(error)),
-        }
+        let report = Report::from(ErrorFields::from(error.clone()));
+        Report { remote: Some(Box::new(error)), ..report }
     }
 }
 
 impl From<CaughtError> for Report {
     /// Converts an error that was raised and caught.
     fn from(caught: CaughtError) -> Self {
-        match caught {
-            CaughtError::PostgresError(error)
-            | CaughtError::ErrorReport(error)
-            | CaughtError::RustPanic { ereport: error, .. } => Report {
-                code: error.sql_error_code(),
-                message: error.message().to_owned(),
-                detail: error.detail().map(str::to_owned),
-                hint: error.hint().map(str::to_owned),
-                remote: None,
-            },
-        }
+        Report::from(ErrorFields::from(caught))
     }
 }
 

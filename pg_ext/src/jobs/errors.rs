@@ -12,7 +12,7 @@ const HINT: &str = " (HINT: ";
 /// Formats an error as the one line that the metadata log keeps.
 pub fn line(report: &Report) -> String {
     let detail = report.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
-    let code = pg::SqlState::from_packed(report.code as i32);
+    let code = report.sqlstate();
     let code = code.as_str();
     let hint = report.hint.as_ref().map_or(String::new(), |hint| format!("{HINT}{hint})"));
     format!("{}{detail}{hint}{CODE}{code})", report.message)
@@ -22,12 +22,14 @@ pub fn line(report: &Report) -> String {
 pub fn from_line(line: &str) -> Report {
     let unknown = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
     let Some((message, rest)) = line.rsplit_once(CODE) else { return Report::new(unknown, line) };
-    let code = pg::SqlState::parse(rest.trim_end_matches(')'));
-    let code = code.map_or(unknown, |code| PgSqlErrorCode::from(code.packed()));
-    match message.strip_suffix(')').and_then(|it| it.rsplit_once(HINT)) {
+    let report = match message.strip_suffix(')').and_then(|it| it.rsplit_once(HINT)) {
         // A hint that another SQLSTATE follows belongs to the quoted error of another job.
-        Some((message, hint)) if !hint.contains(CODE) => Report::new(code, message).hint(hint),
-        _ => Report::new(code, message),
+        Some((message, hint)) if !hint.contains(CODE) => Report::new(unknown, message).hint(hint),
+        _ => Report::new(unknown, message),
+    };
+    match pg::SqlState::parse(rest.trim_end_matches(')')) {
+        Some(sqlstate) => report.with_sqlstate(sqlstate),
+        None => report,
     }
 }
 

@@ -158,7 +158,7 @@ fn a_violation_shows_no_values_that_the_user_may_not_read() -> anyhow::Result<()
 }
 
 #[test]
-fn a_sqlstate_of_the_users_own_passes_through_actions_and_keys() -> anyhow::Result<()> {
+fn a_sqlstate_of_the_users_own_passes_through_actions_keys_and_jobs() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let session = cluster.session(1)?;
     session.run(
@@ -183,6 +183,11 @@ fn a_sqlstate_of_the_users_own_passes_through_actions_and_keys() -> anyhow::Resu
         }
         let error = session.failure("INSERT INTO parent VALUES (5, -1) ON CONFLICT DO NOTHING")?;
         assert_eq!(error.code().code(), "U0002");
+    }
+    for index in ["INDEX", "UNIQUE INDEX"] {
+        let error =
+            session.failure(&format!("CREATE {index} CONCURRENTLY ON parent (checked(-code))"))?;
+        assert_eq!(error.code().code(), "U0002", "{error:?}");
     }
     Ok(())
 }
