@@ -101,9 +101,16 @@ pub fn wait_checking(
 ///
 /// Ends the current transaction and begins another: the statement must have
 /// been found to be alone.
-#[allow(unsafe_code)]
 pub fn submit_and_wait(kind: JobKind) -> Result<(), Report> {
     let id = submit(kind)?;
+    commit_statement();
+    wait_or_cancel(id)
+}
+
+/// Commits what a statement has done so far and begins another transaction, without an active snapshot. The statement
+/// must have been found to be alone.
+#[allow(unsafe_code)]
+pub fn commit_statement() {
     // SAFETY: the statement is alone in its transaction, so it may commit as PostgreSQL's concurrent commands do. The
     // arguments of the utility hook outlive the transaction.
     unsafe {
@@ -113,7 +120,6 @@ pub fn submit_and_wait(kind: JobKind) -> Result<(), Report> {
         pg_sys::CommitTransactionCommand();
         pg_sys::StartTransactionCommand();
     }
-    wait_or_cancel(id)
 }
 
 /// Submits a job and waits for it within the current transaction, which must hold no lock that the job needs.

@@ -387,3 +387,21 @@ fn jobs_for_all_nodes_wait_for_one_that_is_down() -> anyhow::Result<()> {
     cluster.dev(&["add"])?;
     are_refused(&cluster.session(4)?, &[("DROP TABLESPACE ts", "42501")])
 }
+
+#[test]
+fn a_concurrent_index_brings_the_objects_that_it_needs() -> anyhow::Result<()> {
+    let stage = Stage::set()?;
+    let session = &stage.nodes[1];
+    session.run(
+        "CREATE FUNCTION twice(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1 * 2';
+         CREATE FUNCTION thrice(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1 * 3';
+         CREATE COLLATION bytes FROM \"C\"; ALTER TABLE t ADD PRIMARY KEY (id)",
+    )?;
+    session.run("CREATE INDEX CONCURRENTLY ON t (twice(b), s COLLATE bytes)")?;
+    session.run("CREATE UNIQUE INDEX CONCURRENTLY ON t (thrice(id))")?;
+    for node in &stage.nodes {
+        let valid = "SELECT count(*) FROM pg_index WHERE indrelid = 't'::regclass AND indisvalid";
+        assert_eq!(node.value(valid)?, "3");
+    }
+    Ok(())
+}

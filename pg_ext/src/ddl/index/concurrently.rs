@@ -1,6 +1,9 @@
 //! Statements whose work is a job: CREATE INDEX CONCURRENTLY and its like.
 #![allow(unsafe_code)]
 
+use std::collections::BTreeSet;
+
+use cluster::ddl::ObjectAddress;
 use cluster::identifier::quote_identifier;
 use cluster::jobs::{IndexBuild, JobKind};
 use cluster::sharding::LEAF_SCHEMA;
@@ -12,6 +15,7 @@ use pg::transaction::run_and_roll_back;
 use pg::{Report, compat, syscache};
 use pgrx::prelude::*;
 
+use crate::catalog::objects::{relation_address, with_portable_printing};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::{self, is_leaf_schema};
 use crate::catalog::{self, ActingAs, registry};
@@ -20,9 +24,10 @@ use crate::ddl::common::parse_tree::{dropped_relations, range_var, run_utility};
 use crate::ddl::common::step::Step;
 use crate::ddl::common::target::check_top_level;
 use crate::ddl::redistribute;
-use crate::jobs::submit_and_wait;
+use crate::jobs::submit::{commit_statement, submit_and_wait};
 use crate::partitions::schema_rights::SchemaRights;
-use crate::schema_change::recheck_after_wait;
+use crate::schema_change::{dependencies, lock_ddl, recheck_after_wait, send};
+use crate::settings;
 
 /// CREATE INDEX CONCURRENTLY on the managed table `parent`.
 ///
@@ -52,17 +57,26 @@ pub unsafe fn create_index(
         if !(*statement).idxname.is_null() && is_taken(statement, parent)? {
             return Ok(done);
         }
-        let build = describe(statement, parent)?;
+        let (build, mut needed) = describe(statement, parent)?;
+        needed.retain(|_| settings::sync_schema());
+        if !needed.is_empty() {
+            lock_ddl()?;
+            send::bring_objects(&needed)?;
+        }
         recheck_after_wait()?;
         let columns =
             cells::<pg_sys::IndexElem>((*statement).indexParams).map(|it| text_of((*it).name));
         let has_several = registry()?.table_of(parent).is_some() && !is_whole_table(parent)?;
-        submit_and_wait(
-            match build.is_unique && has_several && lacks_key(parent, columns.collect())? {
-                true => redistribute::with_index(parent, build)?,
-                false => JobKind::CreateIndex(build),
-            },
-        )?;
+        let job = match build.is_unique && has_several && lacks_key(parent, columns.collect())? {
+            true => redistribute::with_index(parent, build)?,
+            false => JobKind::CreateIndex(build),
+        };
+        // The job begins at once, and has to find the objects on every node.
+        if !needed.is_empty() {
+            commit_statement();
+            pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
+        }
+        submit_and_wait(job)?;
     }
     Ok(done)
 }
@@ -197,11 +211,12 @@ unsafe fn create_on(statement: *mut pg_sys::IndexStmt, name: &str) {
     }
 }
 
-/// Creates the index on an empty copy of the table and rolls back, which finds errors and resolves names at once.
+/// Creates the index on an empty copy of the table and rolls back, which finds errors and resolves names at once. Returns
+/// it with the objects that it needs.
 unsafe fn describe(
     statement: *mut pg_sys::IndexStmt,
     parent: pg_sys::Oid,
-) -> Result<IndexBuild, Report> {
+) -> Result<(IndexBuild, BTreeSet<ObjectAddress>), Report> {
     let registry = registry()?;
     let table = registry.managed_id(parent).ok_or_else(|| {
         let code = PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE;
@@ -211,7 +226,7 @@ unsafe fn describe(
     let copy = format!("{LEAF_SCHEMA}.{}", quote_identifier(&name));
     // What the index computes runs as the table's owner, whichever user makes it.
     let owner = quote_identifier(&owner_name(parent));
-    let described = run_and_roll_back(|| {
+    let (described, needed) = run_and_roll_back(|| {
         let _own_work = OwnWork::begin();
         let rights = SchemaRights::borrow()?;
         {
@@ -232,16 +247,21 @@ unsafe fn describe(
         unsafe { create_on(statement, &name) };
         relation::find_by_name(LEAF_SCHEMA, &name)
             .map_or(Ok(()), catalog::check_printable_table)?;
-        let described = {
+        let (described, index) = {
             let _acting = ActingAs::owner_of_the_catalogs();
-            Spi::get_one_with_args::<String>(
-                "SELECT shardman.describe_index(indexrelid) FROM pg_catalog.pg_index
+            Spi::get_two_with_args::<String, pg_sys::Oid>(
+                "SELECT shardman.describe_index(indexrelid), indexrelid FROM pg_catalog.pg_index
                  WHERE indrelid OPERATOR(pg_catalog.=) $1::pg_catalog.regclass",
                 &[copy.clone().into()],
             )?
         };
+        let index = relation_address(index.required("the index")?);
+        let needs = with_portable_printing(|| dependencies::read_needs(&[index]))?;
         rights.give_back()?;
-        described.required("the definition of the index")
+        Ok((
+            described.required("the definition of the index")?,
+            dependencies::with_definitions(&needs),
+        ))
     })?;
     catalog::check_literals(&described)?;
     let definition = described
@@ -262,5 +282,8 @@ unsafe fn describe(
     let definition = definition.ok_or_else(|| {
         Report::internal("could not read the index's definition").detail(described.clone())
     })?;
-    Ok(IndexBuild { table, relation: qualified_name(parent), name, is_unique, definition })
+    Ok((
+        IndexBuild { table, relation: qualified_name(parent), name, is_unique, definition },
+        needed,
+    ))
 }
