@@ -191,3 +191,21 @@ fn a_sqlstate_of_the_users_own_passes_through_actions_keys_and_jobs() -> anyhow:
     }
     Ok(())
 }
+
+#[test]
+fn a_failed_concurrent_index_is_named_as_the_user_knows_it() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let session = cluster.session(1)?;
+    for (table, options) in [("sharded", "distributed_by = 'id'"), ("copied", "replicated")] {
+        session.run(&format!("CREATE TABLE {table} (id int, n int) WITH ({options})"))?;
+        session.run(&format!("INSERT INTO {table} VALUES (1, 1), (1, 2)"))?;
+        let unnamed = format!("on table \"public\".\"{table}\"");
+        for (name, shown) in [("once", "\"once\""), ("", unnamed.as_str())] {
+            let create = format!("CREATE UNIQUE INDEX CONCURRENTLY {name} ON {table} (id)");
+            let error = session.failure(&create)?;
+            let expected = format!("could not create unique index {shown}:");
+            assert!(error.message().contains(&expected), "{error:?}");
+        }
+    }
+    Ok(())
+}

@@ -172,6 +172,17 @@ impl CreateIndex {
             leaf.qualified,
             self.0.definition
         ))
+        .map_err(|report| self.with_users_name(report, &name))
+    }
+
+    /// Replaces in an error the name under which the index was being built.
+    fn with_users_name(&self, mut report: Report, built: &str) -> Report {
+        let shown = match &self.0.name {
+            Some(name) => format!("\"{name}\""),
+            None => format!("on table {}", self.0.relation),
+        };
+        report.message = report.message.replace(&format!("\"{built}\""), &shown);
+        report
     }
 
     fn drop_built(&self, id: JobId) -> Result<String, Report> {
