@@ -29,6 +29,9 @@ pub const EXACT_FLOATS: Setting = ("extra_float_digits", "3");
 /// The default form of `bytea` as text.
 pub const HEX_BYTES: Setting = ("bytea_output", "hex");
 
+/// Expressions are not compiled, which answers to neither a cancel nor a timeout.
+pub const NO_JIT: Setting = ("jit", "off");
+
 /// Internal statements choose their nodes themselves.
 pub const NO_BROADCAST: Setting = ("shardman.broadcast_ddl", "off");
 
@@ -92,7 +95,7 @@ pub const STATEMENTS: &[Setting] = &[
 /// PostgreSQL's default plans, without compilation: internal queries are short, and a disabled
 /// plan type makes their estimated cost high enough to have each of them compiled.
 pub const PLANNER: &[Setting] = &[
-    ("jit", "off"),
+    NO_JIT,
     ("enable_seqscan", "on"),
     ("enable_indexscan", "on"),
     ("enable_indexonlyscan", "on"),

@@ -2,6 +2,7 @@
 //! leaves are called and which SQL makes them.
 
 mod bounds;
+mod cascade;
 mod definition;
 mod exchange;
 mod failover;
@@ -16,6 +17,7 @@ mod steady;
 mod subparts;
 
 pub use bounds::{Bound, Layout};
+pub use cascade::cascade_batches;
 pub use definition::{
     ColumnDefinition, ConstraintDefinition, ForeignKeyDefinition, NOT_VALID, TableDefinition,
 };

@@ -9,6 +9,7 @@ mod between_nodes;
 mod existing_rows;
 mod key_changes;
 mod late_actions;
+mod many_keys;
 mod surroundings;
 mod to_replicated;
 

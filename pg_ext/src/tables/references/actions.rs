@@ -1,20 +1,27 @@
 //! ON DELETE and ON UPDATE: ordinary statements about the referencing table, as its owner.
 
+use cluster::environment::NO_JIT;
 use cluster::identifier::quote_identifier;
-use cluster::sharding::VIA_PARENT;
+use cluster::sharding::{VIA_PARENT, cascade_batches};
 use pg::Report;
 use pg::query::{Access, Query};
 use pg::relation::{owner_of, qualified_name};
 use pgrx::prelude::*;
 use pgrx::spi::quote_literal;
 
+use super::canonical::Canonical;
 use super::key::{self, Action, End, ForeignKey};
-use super::lookup::{Values, reading_values};
+use super::lookup::{Values, reading_values, without_nulls};
 use crate::catalog::ActingAs;
 use crate::txn::statement_snapshot::with_latest_rows;
 
-/// The number of keys that one statement changes, unless rows may take the former keys of others.
+/// The number of keys that one statement changes, unless rows pass their keys round in a longer cycle.
 const KEYS_PER_STATEMENT: usize = 500;
+/// A statement for more keys than this runs without JIT, which takes minutes for expressions with thousands of terms.
+const MAX_COMPILED_KEYS: usize = 10;
+
+/// A key's old values, and the new ones unless the row was deleted.
+pub type KeyChange = (Values, Vec<Option<String>>);
 
 /// What has become of referenced rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,16 +58,14 @@ pub fn run(
     key: &ForeignKey,
     scope: Scope,
     event: Event,
-    changes: &[&(Values, Vec<Option<String>>)],
+    changes: &[&KeyChange],
 ) -> Result<(), Report> {
     let rel = key.rel(End::Referencing);
     let (table, action) = (qualified_name(rel), event.action_of(key));
     let _acting = ActingAs::keeping_keys(owner_of(rel));
-    let is_at_once = event == Event::Update && action == Action::Cascade;
-    let batch_size = if is_at_once { changes.len().max(1) } else { KEYS_PER_STATEMENT };
-    changes.chunks(batch_size).try_for_each(|changes| {
+    batches(key, event, changes).iter().try_for_each(|changes| {
         let statement = statement(key, event, action, changes, &table);
-        reading_values(|| match scope {
+        for_keys(changes.len(), || match scope {
             Scope::BetweenNodes => Ok(Spi::run(&statement)?),
             Scope::First => Ok(Spi::run(&format!("{VIA_PARENT}{statement}"))?),
             Scope::Colocated => Query::Uncached(&format!("{VIA_PARENT}{statement}")).run(
@@ -72,20 +77,41 @@ pub fn run(
     })
 }
 
+/// Divides the changes among statements.
+fn batches<'a>(
+    key: &ForeignKey,
+    event: Event,
+    changes: &[&'a KeyChange],
+) -> Vec<Vec<&'a KeyChange>> {
+    let passes_keys_on = event == Event::Update && key.on_update == Action::Cascade;
+    if !passes_keys_on || changes.len() <= KEYS_PER_STATEMENT {
+        return changes.chunks(KEYS_PER_STATEMENT).map(<[_]>::to_vec).collect();
+    }
+    let forms = Vec::from_iter(changes.iter().map(|(old, new)| {
+        (Canonical::of(key, old), without_nulls(new).map(|new| Canonical::of(key, &new)))
+    }));
+    let batches = cascade_batches(&forms, KEYS_PER_STATEMENT).into_iter();
+    batches.map(|batch| batch.into_iter().map(|at| changes[at]).collect()).collect()
+}
+
+/// Runs a statement that spells out `count` keys.
+fn for_keys<R>(count: usize, work: impl FnOnce() -> R) -> R {
+    let settings: &[_] = if count > MAX_COMPILED_KEYS { &[NO_JIT] } else { &[] };
+    fdw::TransmissionModes::within(settings, || reading_values(work))
+}
+
 /// Fails if rows reference these keys that the transaction's snapshot does not show.
 pub fn check_visible(key: &ForeignKey, referenced: &[&Values]) -> Result<(), Report> {
     let rel = key.rel(End::Referencing);
     referenced.chunks(KEYS_PER_STATEMENT).try_for_each(|referenced| {
-        let all: Vec<_> =
-            referenced.iter().map(|it| format!("({})", references(key, it))).collect();
         let query = format!(
             "SELECT pg_catalog.count(*) FROM {} AS x WHERE {}",
             qualified_name(rel),
-            all.join(" OR ")
+            references_any(key, referenced)
         );
         let count = || {
             let _acting = ActingAs::keeping_keys(owner_of(rel));
-            reading_values(|| Spi::get_one::<i64>(&query))
+            for_keys(referenced.len(), || Spi::get_one::<i64>(&query))
         };
         let seen = count()?;
         with_latest_rows(
@@ -100,16 +126,27 @@ fn references(key: &ForeignKey, values: &Values) -> String {
     key.equal(End::Referencing, End::Referenced, |at| quote_literal(&values[at]))
 }
 
+/// The condition that the row `x` references one of the keys. The time to plan the form with OR grows with the square
+/// of their number.
+fn references_any(key: &ForeignKey, keys: &[&Values]) -> String {
+    if let [pair] = &key.columns[..]
+        && keys.len() > 1
+        && let Some(condition) = pair.references_any(keys.iter().map(|it| quote_literal(&it[0])))
+    {
+        return condition;
+    }
+    Vec::from_iter(keys.iter().map(|it| format!("({})", references(key, it)))).join(" OR ")
+}
+
 fn statement(
     key: &ForeignKey,
     event: Event,
     action: Action,
-    changes: &[&(Values, Vec<Option<String>>)],
+    changes: &[&KeyChange],
     table: &str,
 ) -> String {
     let equal = |old: &Values| references(key, old);
-    let all: Vec<_> = changes.iter().map(|(old, _)| format!("({})", equal(old))).collect();
-    let condition = all.join(" OR ");
+    let condition = references_any(key, &Vec::from_iter(changes.iter().map(|(old, _)| old)));
     if action == Action::Cascade && event == Event::Delete {
         return format!("DELETE FROM {table} AS x WHERE {condition}");
     }

@@ -6,8 +6,8 @@ use super::key::{Column, End, ForeignKey};
 use super::lookup::{Values, reading_values};
 use crate::catalog::value_hash::ValueHash;
 
-/// Stands for all keys that the referenced columns take for equal. It is for refusals only: two other keys may share
-/// it.
+/// Stands for all keys that the referenced columns take for equal. Two other keys may share it, too, so it only
+/// tells which keys differ.
 #[derive(PartialEq, Eq, Hash)]
 pub struct Canonical(Vec<String>);
 

@@ -12,21 +12,18 @@ use pg::rows::parse_all;
 use pg::session::trigger_depth;
 use pgrx::pg_sys::{self, Oid, TupleTableSlot};
 
-use super::actions::{Event, Scope};
+use super::actions::{Event, KeyChange, Scope};
 use super::cache::{Cache, get_or_load};
 use super::canonical::Canonical;
 use super::disabled::is_enforced;
 use super::enforcement::{Acting, act};
 use super::key::{End, ForeignKey, PG_CONSTRAINT, key_of};
-use super::lookup::{Values, without_nulls};
+use super::lookup::without_nulls;
 use super::trigger::key_in;
 use crate::catalog::queries;
 
 /// The number of referenced rows for which one statement acts. A cascade compares each row with all of their keys.
 const MAX_ROWS: usize = 100;
-
-/// A key's old values, and the new ones unless the row was deleted.
-type KeyChange = (Values, Vec<Option<String>>);
 
 /// A foreign key, and the changes that it acts for in one statement.
 type Action = (Rc<ForeignKey>, Vec<KeyChange>);

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use pg::session::trigger_depth;
 use pg::{Report, transaction};
 
-use super::actions::{self, Event, Scope};
+use super::actions::{self, Event, KeyChange, Scope};
 use super::canonical::Canonical;
 use super::key::{Action, End, ForeignKey};
 use super::lookup::{Values, find_keys, find_referenced_keys, without_nulls};
@@ -160,7 +160,7 @@ pub fn act(
     key: &Rc<ForeignKey>,
     scope: Scope,
     event: Event,
-    changes: Vec<(Values, Vec<Option<String>>)>,
+    changes: Vec<KeyChange>,
 ) -> Result<(), Report> {
     let action = event.action_of(key);
     let old: Vec<&Values> = changes.iter().map(|(old, _)| old).collect();
@@ -210,7 +210,7 @@ pub fn act(
 fn cascade_onto<'a>(
     key: &'a ForeignKey,
     event: Event,
-    changes: &[(Values, Vec<Option<String>>)],
+    changes: &[KeyChange],
     old: &[&Values],
 ) -> Result<Option<&'a str>, Report> {
     let columns = key.columns.iter().enumerate();

@@ -89,6 +89,8 @@ struct Comparison {
     /// The types that the operator takes, as SQL: for the referenced value, and for the referencing one. None
     /// stands for a polymorphic type.
     operands: [Option<String>; 2],
+    /// The same operator for swapped operands, as SQL.
+    commutator: Option<String>,
     /// The collation of the referenced column as SQL, if the referencing column has another.
     collation: Option<String>,
     /// Whether that collation treats strings as equal that differ in their bytes.
@@ -157,6 +159,14 @@ impl Column {
             ),
         }
     }
+
+    /// Casts a value of the column's type to that of an operand, if they differ.
+    fn cast(&self, value: String, operand: &Option<String>) -> String {
+        match operand {
+            Some(kind) if *kind != self.kind => format!("{value}::{kind}"),
+            _ => value,
+        }
+    }
 }
 
 impl Pair {
@@ -170,18 +180,37 @@ impl Pair {
         self.comparison.collation.is_some() && self.comparison.is_nondeterministic
     }
 
+    /// `referencing = ANY (…)` as SQL, for the row `x` and literals of referenced values. `None` if the operator has
+    /// no commutator, or is polymorphic, so that the values may be arrays themselves.
+    pub fn references_any(&self, literals: impl Iterator<Item = String>) -> Option<String> {
+        let Comparison { operands: [Some(_), Some(_)], commutator: Some(equals), .. } =
+            &self.comparison
+        else {
+            return None;
+        };
+        let own = format!("x.{}", identifier::quote_identifier(&self.referencing.name));
+        let own = self.referencing_operand(own, self.needs_referenced_collation());
+        let values =
+            literals.map(|it| self.referenced_operand(format!("{it}::{}", self.referenced.kind)));
+        Some(format!("{own} {equals} ANY (ARRAY[{}])", Vec::from_iter(values).join(", ")))
+    }
+
     /// `referenced = referencing` as SQL; with `collates`, by the collation of the referenced column.
     fn compare(&self, [referenced, referencing]: [String; 2], collates: bool) -> String {
-        let Comparison { operands: [left, right], collation, .. } = &self.comparison;
-        let cast = |value: String, column: &Column, operand: &Option<String>| match operand {
-            Some(kind) if *kind != column.kind => format!("{value}::{kind}"),
-            _ => value,
-        };
-        let referenced = cast(referenced, &self.referenced, left);
-        let referencing = cast(referencing, &self.referencing, right);
-        let collation = collation.as_ref().filter(|_| collates);
-        let collate = collation.map_or(String::new(), |name| format!(" COLLATE {name}"));
-        format!("{referenced} {} {referencing}{collate}", self.equals)
+        let referencing = self.referencing_operand(referencing, collates);
+        format!("{} {} {referencing}", self.referenced_operand(referenced), self.equals)
+    }
+
+    fn referenced_operand(&self, value: String) -> String {
+        self.referenced.cast(value, &self.comparison.operands[0])
+    }
+
+    fn referencing_operand(&self, value: String, collates: bool) -> String {
+        let value = self.referencing.cast(value, &self.comparison.operands[1]);
+        match self.comparison.collation.as_ref().filter(|_| collates) {
+            Some(name) => format!("{value} COLLATE {name}"),
+            None => value,
+        }
     }
 
     /// The column at one end.
@@ -225,6 +254,10 @@ fn comparisons(constraint: Oid) -> Result<Vec<Comparison>, Report> {
                         FROM (VALUES (1, o.oprleft), (2, o.oprright)) AS operand(side, kind)
                              JOIN pg_catalog.pg_type AS t ON t.oid OPERATOR(pg_catalog.=) operand.kind
                         ORDER BY operand.side),
+                    'commutator', (
+                        SELECT pg_catalog.format('OPERATOR(%s.%s)', m.oprnamespace::pg_catalog.regnamespace, m.oprname)
+                        FROM pg_catalog.pg_operator AS m
+                        WHERE m.oid OPERATOR(pg_catalog.=) o.oprcom AND m.oprcode::pg_catalog.oid OPERATOR(pg_catalog.<>) 0),
                     'collation', CASE WHEN l.oid OPERATOR(pg_catalog.<>) a.attcollation THEN
                         pg_catalog.format('%s.%I', l.collnamespace::pg_catalog.regnamespace, l.collname) END,
                     'is_nondeterministic', l.collisdeterministic IS FALSE,
