@@ -23,10 +23,9 @@ pub fn copy_locally(present: &TableDefinition, new: &TableDefinition, me: NodeId
         let (target, Bound { modulus, remainder }) = (leaf(new, number, me), bound);
         statements.push(format!("DELETE FROM {target}"));
         for (number, _, node) in sources.partitions().filter(|(_, other, _)| other.meets(bound)) {
-            // OFFSET keeps the condition on this node: it has an OID in it.
             statements.push(format!(
                 "INSERT INTO {target} ({columns}) OVERRIDING SYSTEM VALUE
-                 SELECT {columns} FROM (SELECT {columns} FROM {} OFFSET 0) AS t
+                 SELECT {columns} FROM {} AS t
                  WHERE pg_catalog.satisfies_hash_partition({parent}::pg_catalog.regclass, {modulus}, {remainder}, {key}) AND {PACE}",
                 leaf(present, number, node)
             ));

@@ -82,6 +82,24 @@ fn names_of_objects_are_compared_without_the_oids_of_other_nodes() -> anyhow::Re
 }
 
 #[test]
+fn functions_that_take_an_oid_are_not_called_on_other_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes(&cluster)?;
+    nodes[0].run(
+        "CREATE TABLE t (id int, rel regclass) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT g, 't' FROM generate_series(1, 30) g",
+    )?;
+    for condition in [
+        "satisfies_hash_partition('t'::regclass, 1, 0, id)",
+        "satisfies_hash_partition((SELECT 't'::regclass::oid), 1, 0, id)",
+        "regclasssend(rel) = (SELECT oidsend('t'::regclass))",
+    ] {
+        all_see(&nodes, &format!("SELECT count(*) FROM t WHERE {condition}"), "30")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_foreign_table_converts_values_to_its_own_types() -> anyhow::Result<()> {
     let cluster = TestCluster::up(1)?;
     let session = cluster.session(1)?;
