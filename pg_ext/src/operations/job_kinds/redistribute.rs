@@ -78,7 +78,9 @@ impl Kind for Redistribute {
                         return Ok(Next::Again);
                     }
                     wait_for_replicas(driving, &online)?;
-                    CapturedKeys { driving, online: &online }.catch_up(CatchUpGoal::ShortRound)?;
+                    CapturedKeys { driving, online: &online }
+                        .catch_up(CatchUpGoal::ShortRound)
+                        .map_err(|report| cause_of(report, &online, &shape))?;
                     let since = transaction::in_transaction(|| online.switch(&shape, &keys))?;
                     let (waited, table) = (since.elapsed().as_millis(), &self.0.relation);
                     log!("shardman: others waited {waited} ms for table {table} to be switched");
@@ -129,6 +131,15 @@ impl Kind for Redistribute {
             _ => Err(tasking.unknown()),
         }
     }
+}
+
+/// The error to report for a failed catch-up. Partitions that have failed over record no changes, so the new table may
+/// keep a unique value that another row has taken since.
+fn cause_of(report: Report, online: &Online<'_>, shape: &str) -> Report {
+    if report.code != PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION {
+        return report;
+    }
+    transaction::in_transaction(|| online.check_shape(shape)).err().unwrap_or(report)
 }
 
 /// Waits for the running jobs that build replicas of the tables, so that none is left half built.

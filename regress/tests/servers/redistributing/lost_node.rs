@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use regress::{Session, TestCluster};
+use regress::{PausedProcess, Session, TestCluster, key_on_node};
 
 use super::nothing_is_left;
 use crate::waiting::{pause_worker, until};
@@ -47,6 +47,53 @@ fn ends_without_third_node(
 #[test]
 fn a_redistribution_fails_after_a_failover() -> anyhow::Result<()> {
     ends_without_third_node(1, "ALTER TABLE t SET (num_parts = 4)", |_| Ok(()))
+}
+
+/// A promoted partition records no changes, so the new table keeps a unique value that the present one has freed.
+#[test]
+fn a_failover_before_the_catch_up_is_not_reported_as_a_duplicate() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (asking, admin, locking) =
+        (cluster.session(1)?, cluster.superuser(1)?, cluster.superuser(1)?);
+    asking.run(
+        "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 3, replicas = 1);
+         INSERT INTO t SELECT i, i FROM generate_series(1, 60) AS i;
+         CREATE FUNCTION pass() RETURNS boolean LANGUAGE sql SET lock_timeout = 0
+             AS 'SELECT pg_advisory_xact_lock_shared(1); SELECT true';
+         ALTER TABLE t ADD CHECK (pass())",
+    )?;
+    until(&admin, "count(*) = 6 FROM shardman.replicas WHERE in_sync")?;
+    let (kept, promoted) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 3)?);
+
+    // The job waits in its copy, and is then paused where it counts the replicas of the new table.
+    locking.run("SELECT pg_advisory_lock(1)")?;
+    let asked = thread::spawn(move || asking.failure("ALTER TABLE t SET (num_parts = 6)"));
+    let copying = "FROM pg_locks WHERE locktype = 'advisory' AND objid = 1 AND NOT granted";
+    until(&admin, &format!("count(*) = 1 {copying}"))?;
+    let pid = admin.value(&format!("SELECT pid {copying}"))?;
+    locking.run("BEGIN; LOCK shardman.replica_level; SELECT pg_advisory_unlock(1)")?;
+    until(
+        &admin,
+        &format!(
+            "bool_or(NOT granted) FROM pg_locks WHERE pid = {pid} AND relation = 'shardman.replica_level'::regclass"
+        ),
+    )?;
+    let job = PausedProcess::stop(&pid)?;
+    locking.run("COMMIT")?;
+    until(&admin, "count(*) = 21 FROM shardman.replicas WHERE in_sync")?;
+
+    cluster.on_node("kill", 3)?;
+    until(&admin, "count(*) = 0 FROM shardman.parts WHERE node_id = 3")?;
+    cluster.on_node("start", 3)?;
+    until(&admin, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    admin.run(&format!(
+        "UPDATE t SET u = 0 WHERE id = {promoted}; UPDATE t SET u = {promoted} WHERE id = {kept}"
+    ))?;
+    drop(job);
+    let failure = asked.join().expect("no panic")?;
+    assert_eq!(failure.code().code(), "55000", "{failure}");
+    assert!(failure.message().contains("have gone to other nodes"), "{failure}");
+    Ok(())
 }
 
 #[test]
