@@ -45,7 +45,8 @@ pub trait Kind {
 /// Finds the code that carries out a job.
 pub type KindOf = fn(&JobKind) -> Box<dyn Kind>;
 
-/// An index of a leaf that is not attached to an index of the parent, or any index of a replica or replicated table.
+/// An index of a leaf that is not attached to an index of the parent, or any index of a replica, a replicated table or
+/// a TOAST table.
 pub struct LooseIndex {
     /// The index's name, unquoted.
     pub name: String,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use regress::{Session, TestCluster, eventually, schemas_are_equal};
 
 use crate::twins::are_refused;
+use crate::waiting::until;
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -144,6 +145,23 @@ fn an_index_is_built_concurrently_everywhere_or_nowhere() -> anyhow::Result<()> 
     assert_eq!(wait(one, 6)?, "canceled");
     stage.is_clean(12)?;
     Ok(())
+}
+
+#[test]
+fn a_canceled_reindex_leaves_no_index_of_a_toast_table() -> anyhow::Result<()> {
+    let stage = Stage::set()?;
+    let (one, admin) = (&stage.nodes[0], &stage.admins[2]);
+    one.run("CREATE INDEX ON t (b)")?;
+    let obstacle = stage.obstacle(3)?;
+    let reindexing = stage.cluster.session(1)?;
+    let asked = std::thread::spawn(move || reindexing.run("REINDEX TABLE CONCURRENTLY t"));
+    until(admin, "count(*) > 0 FROM pg_class WHERE relname ~ '^pg_toast_.*_ccnew'")?;
+    one.run("SELECT shardman.cancel_cmd(1)")?;
+    until(admin, "count(*) = 0 FROM pg_stat_progress_create_index")?;
+    obstacle.run("COMMIT")?;
+    assert_eq!(wait(one, 1)?, "canceled");
+    assert!(asked.join().expect("no panic").is_err());
+    stage.is_clean(6)
 }
 
 #[test]
@@ -359,14 +377,13 @@ fn an_index_is_built_concurrently_after_a_schema_change_that_was_open() -> anyho
 fn jobs_for_all_nodes_wait_for_one_that_is_down() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let admin = cluster.superuser(1)?;
-    let until = |sql: &str| eventually(sql, BOUND, || Ok((admin.value(sql)? == "t").then_some(())));
     let place = cluster.dir().join("space").display().to_string();
     admin.run(&format!(
         "COPY (SELECT) TO PROGRAM 'cat > /dev/null; mkdir -m 700 {place}1 {place}2 {place}3'"
     ))?;
     admin.run("CREATE TABLE r (id int PRIMARY KEY, v int) WITH (replicated)")?;
     cluster.on_node("kill", 3)?;
-    until("SELECT state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
     let mut jobs = Vec::new();
     for sql in [
         format!("CREATE TABLESPACE ts LOCATION '{place}{{rgid}}'"),
@@ -375,10 +392,10 @@ fn jobs_for_all_nodes_wait_for_one_that_is_down() -> anyhow::Result<()> {
         let session = cluster.superuser(1)?;
         jobs.push(std::thread::spawn(move || session.run(&sql)));
     }
-    until("SELECT count(*) = 2 FROM pg_index WHERE indrelid = 'r'::regclass AND indisvalid")?;
+    until(&admin, "count(*) = 2 FROM pg_index WHERE indrelid = 'r'::regclass AND indisvalid")?;
     cluster.on_node("start", 3)?;
     jobs.into_iter().try_for_each(|job| job.join().expect("no panic"))?;
-    until("SELECT state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    until(&admin, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
     let has_both =
         "SELECT count(*) FROM pg_tablespace, pg_class WHERE spcname = 'ts' AND relname = 'i'";
     assert_eq!(cluster.superuser(3)?.integer(has_both)?, 1);
