@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
+use crate::privileges::administer;
 use crate::twins::are_refused;
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -95,6 +96,21 @@ fn functions_that_take_an_oid_are_not_called_on_other_nodes() -> anyhow::Result<
         "regclasssend(rel) = (SELECT oidsend('t'::regclass))",
     ] {
         all_see(&nodes, &format!("SELECT count(*) FROM t WHERE {condition}"), "30")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_oid_of_a_role_is_that_of_the_clients_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let [one, ..] = &nodes(&cluster)?;
+    administer(&cluster, "CREATE ROLE reader")?;
+    one.run("CREATE TABLE t (id int, role oid) WITH (distributed_by = 'id', num_parts = 3)")?;
+    one.run("INSERT INTO t SELECT g, 'reader'::regrole FROM generate_series(1, 12) g")?;
+    for id in 1..=12 {
+        let item =
+            format!("SELECT makeaclitem(role, role, 'SELECT', false) FROM t WHERE id = {id}");
+        assert_eq!(one.value(&item)?, "reader=r/reader");
     }
     Ok(())
 }
