@@ -1,7 +1,7 @@
 //! Runs the queries that describe database objects for other nodes.
 
 use cluster::ddl::ObjectAddress;
-use cluster::environment::SEARCH_PATH;
+use cluster::environment::{EXACT_FLOATS, NO_JIT, SEARCH_PATH};
 use pg::Report;
 use pg::guc::with_settings;
 use pgrx::datum::DatumWithOid;
@@ -38,9 +38,9 @@ pub fn with_portable_printing<R>(work: impl FnOnce() -> Result<R, Report>) -> Re
         SEARCH_PATH,
         ("datestyle", "ISO"),
         ("intervalstyle", "postgres"),
-        ("extra_float_digits", "3"),
+        EXACT_FLOATS,
         // To compile queries of the catalogues takes longer than to run them.
-        ("jit", "off"),
+        NO_JIT,
     ];
     with_settings(&settings, work)
 }

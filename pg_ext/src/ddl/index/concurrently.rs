@@ -57,9 +57,9 @@ pub unsafe fn create_index(
         if !(*statement).idxname.is_null() && is_taken(statement, parent)? {
             return Ok(done);
         }
-        let (build, mut needed) = describe(statement, parent)?;
-        needed.retain(|_| settings::sync_schema());
-        if !needed.is_empty() {
+        let (build, needed) = describe(statement, parent)?;
+        let brings_objects = settings::sync_schema() && !needed.is_empty();
+        if brings_objects {
             lock_ddl()?;
             send::bring_objects(&needed)?;
         }
@@ -72,7 +72,7 @@ pub unsafe fn create_index(
             false => JobKind::CreateIndex(build),
         };
         // The job begins at once, and has to find the objects on every node.
-        if !needed.is_empty() {
+        if brings_objects {
             commit_statement();
             pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
         }
