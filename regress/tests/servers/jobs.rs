@@ -165,6 +165,32 @@ fn a_canceled_reindex_leaves_no_index_of_a_toast_table() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_canceled_reindex_leaves_no_index_of_a_replicated_partition() -> anyhow::Result<()> {
+    let stage = Stage::set()?;
+    let (one, admin) = (&stage.nodes[0], &stage.admins[2]);
+    one.run(
+        "CREATE TABLE r (id int PRIMARY KEY, s text) PARTITION BY RANGE (id) WITH (replicated);
+         CREATE TABLE r_all PARTITION OF r DEFAULT",
+    )?;
+    for (job, statement) in
+        [(1, "REINDEX TABLE CONCURRENTLY r"), (2, "REINDEX INDEX CONCURRENTLY r_pkey")]
+    {
+        let obstacle = stage.cluster.session(3)?;
+        obstacle.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM r")?;
+        let reindexing = stage.cluster.session(1)?;
+        let asked = std::thread::spawn(move || reindexing.run(statement));
+        until(admin, "count(*) > 0 FROM pg_class WHERE relname = 'r_all_pkey_ccnew'")?;
+        one.run(&format!("SELECT shardman.cancel_cmd({job})"))?;
+        until(admin, "count(*) = 0 FROM pg_stat_progress_create_index")?;
+        obstacle.run("COMMIT")?;
+        assert_eq!(wait(one, job)?, "canceled");
+        assert!(asked.join().expect("no panic").is_err());
+        stage.is_clean(0)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_job_goes_on_when_its_driver_or_a_worker_is_killed() -> anyhow::Result<()> {
     let mut stage = Stage::set()?;
     let obstacle = stage.obstacle(3)?;

@@ -63,7 +63,7 @@ pub fn copy_of(table: TableId) -> Result<Option<String>, Report> {
 }
 
 /// Indexes of this node's leaves of a table that are no parts of an index of
-/// the parent, or those of its replicas or its copy, and of the TOAST tables of all these, by name.
+/// the parent, or those of its replicas, its copy or the copy's partitions, and of the TOAST tables of all these, by name.
 pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
     let sql =
         "SELECT x.relname::pg_catalog.text,
@@ -78,7 +78,12 @@ pub fn loose_indexes_of(table: TableId) -> Result<Vec<LooseIndex>, Report> {
                  AND pg_catalog.starts_with(relname::pg_catalog.text, pg_catalog.concat('shard_', $1, '_'))
                UNION ALL
                SELECT rel FROM shardman.replicated_table
-               WHERE table_id OPERATOR(pg_catalog.=) $1) AS leaf (rel)
+               WHERE table_id OPERATOR(pg_catalog.=) $1
+               UNION ALL
+               SELECT i.relid
+               FROM shardman.replicated_table AS t
+                    CROSS JOIN LATERAL pg_catalog.pg_partition_tree(t.rel) AS i
+               WHERE t.table_id OPERATOR(pg_catalog.=) $1 AND i.level OPERATOR(pg_catalog.>) 0) AS leaf (rel)
               JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) leaf.rel
               JOIN pg_catalog.pg_index AS d ON d.indrelid OPERATOR(pg_catalog.=) ANY (ARRAY[c.oid, c.reltoastrelid])
               JOIN pg_catalog.pg_class AS x ON x.oid OPERATOR(pg_catalog.=) d.indexrelid
