@@ -44,6 +44,31 @@ pub unsafe fn node_calls(
     unsafe { pg_sys::check_functions_in_node(node, Some(check), (&raw mut is_one).cast()) }
 }
 
+/// The arguments of type `oid` that a built-in function, although it is declared immutable, takes for objects of its
+/// database. None if the node is no call of such a function.
+///
+/// # Safety
+/// `node` is a valid part of an expression.
+pub unsafe fn oids_looked_up(node: *mut pg_sys::Node) -> Vec<*mut pg_sys::Node> {
+    // SAFETY: the cast follows the tag; the arguments of a call are expressions.
+    unsafe {
+        if !pgrx::is_a(node, pg_sys::NodeTag::T_FuncExpr) {
+            return Vec::new();
+        }
+        let call = &*node.cast::<pg_sys::FuncExpr>();
+        let leading = match call.funcid.to_u32() {
+            pg_sys::F_ACLDEFAULT | pg_sys::F_MAKEACLITEM => 2,
+            pg_sys::F_PG_INDEXAM_PROGRESS_PHASENAME
+            | pg_sys::F_SATISFIES_HASH_PARTITION
+            | pg_sys::F_TS_PARSE_OID_TEXT => 1,
+            _ => usize::from(call.funcid == pg_sys::F_TS_TOKEN_TYPE_OID),
+        };
+        // The planner of MERGE gives satisfies_hash_partition() a `regclass`, which is sent as a name.
+        let is_oid = |it: &*mut pg_sys::Node| pg_sys::exprType(*it) == pg_sys::OIDOID;
+        cells(call.args).take(leading).filter(is_oid).collect()
+    }
+}
+
 #[pgrx::pg_guard]
 unsafe extern "C-unwind" fn check(function: pg_sys::Oid, is_one: *mut c_void) -> bool {
     // SAFETY: `node_calls` has put this closure into the context.

@@ -2,19 +2,11 @@
 
 use std::ptr::null_mut;
 
+use pg::functions::oids_looked_up;
 use pg::lists::cells;
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::types::{base_type, find_within, is_builtin, names_an_object};
-
-/// Functions that are declared immutable, and take an argument of type `oid` for an object of their database.
-const INTERPRET_OID: &[u32] = &[
-    pg_sys::F_ACLDEFAULT,
-    pg_sys::F_MAKEACLITEM,
-    pg_sys::F_PG_INDEXAM_PROGRESS_PHASENAME,
-    pg_sys::F_TS_PARSE_OID_TEXT,
-    pg_sys::F_TS_TOKEN_TYPE_OID.to_u32(),
-];
 
 /// Why the node itself, apart from its arguments, has to be computed here. `is_whole`: it is no
 /// part of a larger expression, so rows may be sorted or grouped by it.
@@ -45,16 +37,10 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
             NodeTag::T_FuncExpr => {
                 let call = &*node.cast::<pg_sys::FuncExpr>();
                 let takes_name = || cells::<Node>(call.args).any(is_name);
-                match call.funcid.to_u32() {
-                    _ if call.funcid == pg_sys::F_INT8_OID => takes_name(),
-                    // The planner of MERGE gives it a `regclass`, which is sent as a name.
-                    pg_sys::F_SATISFIES_HASH_PARTITION => {
-                        !cells::<Node>(call.args).take(1).any(is_name)
-                    }
-                    function if INTERPRET_OID.contains(&function) => true,
-                    // The send function of a reg* type returns the OID.
-                    _ => is_name(node) || call.funcresulttype == pg_sys::BYTEAOID && takes_name(),
-                }
+                // The send function of a reg* type returns the OID, too.
+                let returns_oid =
+                    call.funcid == pg_sys::F_INT8_OID || call.funcresulttype == pg_sys::BYTEAOID;
+                is_name(node) || returns_oid && takes_name() || !oids_looked_up(node).is_empty()
             }
             _ => false,
         };

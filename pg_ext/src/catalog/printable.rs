@@ -1,6 +1,7 @@
 //! Expressions that PostgreSQL prints with another meaning, so that no definition can take them to another node.
 
 use fdw::router::{Levels, misprinted_name};
+use pg::functions::oids_looked_up;
 use pg::lists::cells;
 use pg::relation::printed_name;
 use pg::strings::text_of;
@@ -11,6 +12,7 @@ use pgrx::prelude::*;
 
 use super::implied_operators::check_implied_operators;
 use super::queries;
+use super::used_objects::{casts_between_object_and_number, oid_written_as_number};
 
 /// Refuses a table with a misprinted expression in a constraint, default, index, policy, trigger or partition key.
 #[allow(unsafe_code)]
@@ -157,7 +159,7 @@ pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
 unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) -> bool {
     // SAFETY: `node` is valid; casts follow the tags.
     unsafe {
-        check_implied_operators(node).or_raise();
+        check_implied_operators(node).and_then(|()| check_oids(node)).or_raise();
         let is_bare_row = |it: *mut Node| {
             pgrx::is_a(it, NodeTag::T_RowExpr)
                 && (*it.cast::<pg_sys::RowExpr>()).row_format
@@ -186,6 +188,24 @@ unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) ->
             _ => false,
         }
     }
+}
+
+/// Refuses a node that takes a number for the OID of a user-defined object.
+///
+/// SAFETY: `node` is a valid part of an expression.
+#[allow(unsafe_code)]
+unsafe fn check_oids(node: *mut Node) -> Result<(), Report> {
+    // SAFETY: `node` is valid, and so are its arguments.
+    let of_user = unsafe {
+        let cast = casts_between_object_and_number(node).then_some(node);
+        let oids = oids_looked_up(node).into_iter().chain(cast);
+        oids.filter_map(|it| oid_written_as_number(it))
+            .find(|it| *it >= pg_sys::FirstNormalObjectId)
+    };
+    let Some(oid) = of_user else { return Ok(()) };
+    Err(Report::not_supported(format!("cannot send a definition with OID {oid} to other nodes"))
+        .detail("An object has another OID on each node.")
+        .hint("Refer to the object by its name, as in 'name'::regclass."))
 }
 
 /// Whether the fields have other names than `f1`, `f2` and so on, which those of the printed `ROW(…)` would get.

@@ -151,3 +151,20 @@ pub unsafe fn casts_between_object_and_number(node: *mut Node) -> bool {
         })
     }
 }
+
+/// The value of a constant of type `integer` or `oid`, which may be cast to a type with the same representation.
+///
+/// # Safety
+/// `expression` is valid.
+pub unsafe fn oid_written_as_number(mut expression: *mut Node) -> Option<u32> {
+    // SAFETY: casts follow the tags; both types are passed by value.
+    unsafe {
+        while pgrx::is_a(expression, NodeTag::T_RelabelType) {
+            expression = (*expression.cast::<pg_sys::RelabelType>()).arg.cast();
+        }
+        let constant = pgrx::is_a(expression, NodeTag::T_Const)
+            .then(|| &*expression.cast::<pg_sys::Const>())?;
+        let is_number = [pg_sys::INT4OID, pg_sys::OIDOID].contains(&constant.consttype);
+        (is_number && !constant.constisnull).then_some(constant.constvalue.value() as u32)
+    }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 use regress::{Session, TestCluster, eventually};
 
 use crate::privileges::administer;
-use crate::twins::are_refused;
+use crate::twins::{are_refused, are_unsupported};
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -111,6 +111,79 @@ fn the_oid_of_a_role_is_that_of_the_clients_node() -> anyhow::Result<()> {
         let item =
             format!("SELECT makeaclitem(role, role, 'SELECT', false) FROM t WHERE id = {id}");
         assert_eq!(one.value(&item)?, "reader=r/reader");
+    }
+    Ok(())
+}
+
+/// The nodes, with a role `reader`, a sharded table `s` and a replicated table `r`.
+fn nodes_with_role(cluster: &TestCluster) -> anyhow::Result<[Session; 3]> {
+    let nodes = nodes(cluster)?;
+    administer(cluster, "CREATE ROLE reader")?;
+    for (table, options) in [("s", "distributed_by = 'id', num_parts = 3"), ("r", "replicated")] {
+        nodes[0].run(&format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, v text, role oid) WITH ({options});
+             INSERT INTO {table} SELECT g, '', 'reader'::regrole FROM generate_series(1, 12) g"
+        ))?;
+    }
+    Ok(nodes)
+}
+
+#[test]
+fn other_nodes_look_up_no_oid_for_the_rows_of_an_altered_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes_with_role(&cluster)?;
+    for table in ["s", "r"] {
+        let using = |value| format!("ALTER TABLE {table} ALTER v TYPE text USING {value}");
+        are_unsupported(
+            &nodes[0],
+            &[
+                &using("makeaclitem(0, to_regrole('reader'), 'SELECT', id > 3)"),
+                &using("makeaclitem(role, 0, 'SELECT', false)"),
+                &using("acldefault(left('r', id)::\"char\", 'reader'::regrole)"),
+                &using("satisfies_hash_partition('s'::regclass, 1, 0, id)"),
+                &format!(
+                    "ALTER TABLE {table} ADD b bool
+                         DEFAULT satisfies_hash_partition('s'::regclass, 1, 0, random()::int)"
+                ),
+            ],
+        )?;
+        // A call that is the same for all rows runs in the client's session. Built-in roles have the same OID everywhere.
+        nodes[0].run(&using(
+            "makeaclitem('reader'::regrole, 'reader'::regrole, 'SELECT', false)::text
+                 || ' ' || makeaclitem(0, 3373, 'SELECT', id < 0)::text",
+        ))?;
+        let values = format!("SELECT string_agg(DISTINCT v, ', ') FROM {table}");
+        all_see(&nodes, &values, "reader=r/reader =r/pg_monitor")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_definition_with_the_oid_of_a_users_object_is_refused() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes_with_role(&cluster)?;
+    let role = nodes[0].value("SELECT 'reader'::regrole::oid")?;
+    let rel = nodes[0].value("SELECT 's'::regclass::oid")?;
+    let item = format!("makeaclitem({role}, 0, 'SELECT', id > 3)");
+    let is_in_partition = format!("satisfies_hash_partition('{rel}', 1, 0, id)");
+    for table in ["s", "r"] {
+        are_unsupported(
+            &nodes[0],
+            &[
+                &format!("ALTER TABLE {table} ADD CHECK ({is_in_partition})"),
+                &format!("ALTER TABLE {table} ADD CHECK (v <> {rel}::regclass::text)"),
+                &format!("ALTER TABLE {table} ADD a aclitem GENERATED ALWAYS AS ({item}) STORED"),
+                &format!("CREATE INDEX ON {table} (v) WHERE {is_in_partition}"),
+                &format!(
+                    "CREATE TABLE n (id int CHECK ({is_in_partition})) WITH (distributed_by = 'id')"
+                ),
+            ],
+        )?;
+        nodes[0].run(&format!(
+            "ALTER TABLE {table} ADD CHECK (satisfies_hash_partition('s'::regclass, 1, 0, id));
+             INSERT INTO {table} SELECT generate_series(13, 24)"
+        ))?;
+        all_see(&nodes, &format!("SELECT count(*) FROM {table}"), "24")?;
     }
     Ok(())
 }

@@ -107,6 +107,11 @@ pub unsafe fn compute(
             let expression =
                 functions::spell_out_defaults(pg_sys::copyObjectImpl(expression.cast()).cast());
             let folded = replace_nodes(expression, |node, _| fold(node));
+            if node_dependence::looks_up_oid(folded) {
+                // The other nodes of a replicated table could fail before they get this node's values.
+                let reason = node_dependence::OTHER_OID.to_owned();
+                return Err(NodeDependent { column: name, reason }.refusal());
+            }
             add_used(folded, &mut values.used);
             let reason = node_dependence::node_dependence(folded);
             let of_each_node = reason.map(|reason| NodeDependent { column: name.clone(), reason });

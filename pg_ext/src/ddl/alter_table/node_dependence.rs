@@ -2,13 +2,15 @@
 //! an expression for each row. Of PostgreSQL's functions only those pass that are known to.
 #![allow(unsafe_code)]
 
-use pg::functions::node_calls;
+use pg::functions::{node_calls, oids_looked_up};
 use pg::strings::text_of;
 use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use crate::catalog::used_objects::{casts_between_object_and_number, is_among};
+use crate::catalog::used_objects::{
+    casts_between_object_and_number, is_among, oid_written_as_number,
+};
 
 /// Stable functions that convert or print their arguments, under settings that every node is given.
 /// A star at one end stands for any text.
@@ -20,6 +22,25 @@ const CONVERTING: &str = "*_in *_out reg* aclitemin aclitemout age anytextcat ar
 /// Volatile functions whose values are as good from one node as from another.
 const DRAWING: &str = "array_sample array_shuffle clock_timestamp gen_random_uuid nextval pg_sleep* \
     random* timeofday uuidv*";
+
+/// The reason why an OID cannot be sent to another node.
+pub const OTHER_OID: &str = "An object has another OID on each node.";
+
+/// Whether a built-in function would look up an OID that may be that of a user-defined object. On another node it would
+/// find no object or a wrong one.
+///
+/// # Safety
+/// `expression` is analysed.
+pub unsafe fn looks_up_oid(expression: *mut Node) -> bool {
+    // SAFETY: `expression` is valid, and the walk passes its nodes.
+    unsafe {
+        let may_differ =
+            |it| oid_written_as_number(it).is_none_or(|oid| oid >= pg_sys::FirstNormalObjectId);
+        walk_expression(expression, |node, _| {
+            Step::found_if(oids_looked_up(node).into_iter().any(may_differ))
+        })
+    }
+}
 
 /// A sentence that says why a node would come to a result of its own, if it would.
 ///
@@ -33,7 +54,7 @@ pub unsafe fn node_dependence(expression: *mut Node) -> Option<String> {
             if tag == NodeTag::T_Var && (*node.cast::<pg_sys::Var>()).varattno < 0 {
                 reason = Some("System columns have values of the partition and its node.".into());
             } else if casts_between_object_and_number(node) {
-                reason = Some("An object has another OID on each node.".into());
+                reason = Some(OTHER_OID.into());
             } else {
                 node_calls(node, &mut |function| {
                     reason = session_dependence(function);
