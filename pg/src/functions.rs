@@ -44,8 +44,8 @@ pub unsafe fn node_calls(
     unsafe { pg_sys::check_functions_in_node(node, Some(check), (&raw mut is_one).cast()) }
 }
 
-/// The arguments of type `oid` that a built-in function, although it is declared immutable, takes for objects of its
-/// database. None if the node is no call of such a function.
+/// The arguments of type `oid` that a built-in function takes for objects of its database, although it is declared
+/// immutable or only reads a value. None if the node is no call of such a function.
 ///
 /// # Safety
 /// `node` is a valid part of an expression.
@@ -57,7 +57,14 @@ pub unsafe fn oids_looked_up(node: *mut pg_sys::Node) -> Vec<*mut pg_sys::Node> 
         }
         let call = &*node.cast::<pg_sys::FuncExpr>();
         let leading = match call.funcid.to_u32() {
-            pg_sys::F_ACLDEFAULT | pg_sys::F_MAKEACLITEM => 2,
+            pg_sys::F_ACLDEFAULT
+            | pg_sys::F_MAKEACLITEM
+            | pg_sys::F_ARRAY_IN
+            | pg_sys::F_DOMAIN_IN
+            | pg_sys::F_ENUM_IN
+            | pg_sys::F_MULTIRANGE_IN
+            | pg_sys::F_RANGE_IN
+            | pg_sys::F_RECORD_IN => 2,
             pg_sys::F_PG_INDEXAM_PROGRESS_PHASENAME
             | pg_sys::F_SATISFIES_HASH_PARTITION
             | pg_sys::F_TS_PARSE_OID_TEXT => 1,

@@ -34,6 +34,10 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
             NodeTag::T_RelabelType => {
                 is_name(node) != is_name((*node.cast::<pg_sys::RelabelType>()).arg.cast())
             }
+            // No RelabelType comes before the cast to a domain.
+            NodeTag::T_CoerceToDomain => {
+                is_name(node) != is_name((*node.cast::<pg_sys::CoerceToDomain>()).arg.cast())
+            }
             NodeTag::T_FuncExpr => {
                 let call = &*node.cast::<pg_sys::FuncExpr>();
                 let takes_name = || cells::<Node>(call.args).any(is_name);

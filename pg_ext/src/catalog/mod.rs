@@ -10,6 +10,7 @@ pub mod grantors;
 mod implied_operators;
 pub mod key_types;
 pub mod objects;
+pub mod oids;
 pub mod own_work;
 pub mod partition_for_value;
 mod printable;
@@ -31,7 +32,7 @@ pub mod value_hash;
 
 pub use printable::{
     check_printable, check_printable_indexes, check_printable_object, check_printable_table,
-    check_printable_views,
+    check_printable_views, check_quoted_oids,
 };
 pub use registry::{
     ManagedSequence, Member, Registry, ReplicatedTable, ShardedTable, forget_registry,

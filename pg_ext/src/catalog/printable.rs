@@ -1,9 +1,9 @@
 //! Expressions that PostgreSQL prints with another meaning, so that no definition can take them to another node.
 
 use fdw::router::{Levels, misprinted_name};
-use pg::functions::oids_looked_up;
 use pg::lists::cells;
 use pg::relation::printed_name;
+use pg::rows::parse_all;
 use pg::strings::text_of;
 use pg::walk::{Step, walk_tree};
 use pg::{OrRaise, Report, length_checks};
@@ -11,8 +11,8 @@ use pgrx::pg_sys::{AsPgCStr, Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
 use super::implied_operators::check_implied_operators;
+use super::oids::{check_generation, check_number, check_quoted};
 use super::queries;
-use super::used_objects::{casts_between_object_and_number, oid_written_as_number};
 
 /// Refuses a table with a misprinted expression in a constraint, default, index, policy, trigger or partition key.
 #[allow(unsafe_code)]
@@ -21,8 +21,43 @@ pub fn check_printable_table(rel: Oid) -> Result<(), Report> {
         "SELECT array_agg(partexprs::text) FROM pg_partitioned_table WHERE partrelid = $1 AND partexprs IS NOT NULL",
         rel,
     )?;
+    check_generated_columns(rel)?;
     // SAFETY: stored expressions are analysed.
     stored_expressions(rel)?.into_iter().try_for_each(|it| unsafe { check_printable(it) })
+}
+
+#[allow(unsafe_code)]
+fn check_generated_columns(rel: Oid) -> Result<(), Report> {
+    let columns = queries::read_latest(
+        pg_sys::RelationRelationId,
+        "SELECT a.attname, d.adbin
+         FROM pg_catalog.pg_attrdef AS d
+              JOIN pg_catalog.pg_attribute AS a
+                  ON a.attrelid OPERATOR(pg_catalog.=) d.adrelid AND a.attnum OPERATOR(pg_catalog.=) d.adnum
+         WHERE d.adrelid OPERATOR(pg_catalog.=) $1 AND a.attgenerated OPERATOR(pg_catalog.<>) ''",
+        &[rel.into()],
+    )?;
+    parse_all(&columns)?.into_iter().try_for_each(|(column, tree): (String, String)| {
+        // SAFETY: the catalogues hold only analysed trees.
+        unsafe { check_generation(&column, pg_sys::stringToNode(tree.as_pg_cstr()).cast()) }
+    })
+}
+
+/// Refuses a statement that has put an OID in quotes into the definition of a table or a view, and whose text is about
+/// to be sent to other nodes.
+#[allow(unsafe_code)]
+pub fn check_quoted_oids(rel: Oid, statement: &str) -> Result<(), Report> {
+    let rules = queries::read_latest(
+        pg_sys::RelationRelationId,
+        "SELECT ev_action FROM pg_catalog.pg_rewrite WHERE ev_class OPERATOR(pg_catalog.=) $1",
+        &[rel.into()],
+    )?;
+    // SAFETY: the catalogues hold only analysed trees.
+    unsafe {
+        let read = |tree: String| pg_sys::stringToNode(tree.as_pg_cstr()).cast();
+        let rules = rules.into_iter().flatten().flatten().map(read);
+        rules.chain(stored_expressions(rel)?).try_for_each(|it| check_quoted(it, statement))
+    }
 }
 
 /// Refuses a table with a misprinted expression in an index.
@@ -159,7 +194,7 @@ pub unsafe fn check_printable(expression: *mut Node) -> Result<(), Report> {
 unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) -> bool {
     // SAFETY: `node` is valid; casts follow the tags.
     unsafe {
-        check_implied_operators(node).and_then(|()| check_oids(node)).or_raise();
+        check_implied_operators(node).and_then(|()| check_number(node)).or_raise();
         let is_bare_row = |it: *mut Node| {
             pgrx::is_a(it, NodeTag::T_RowExpr)
                 && (*it.cast::<pg_sys::RowExpr>()).row_format
@@ -188,24 +223,6 @@ unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) ->
             _ => false,
         }
     }
-}
-
-/// Refuses a node that takes a number for the OID of a user-defined object.
-///
-/// SAFETY: `node` is a valid part of an expression.
-#[allow(unsafe_code)]
-unsafe fn check_oids(node: *mut Node) -> Result<(), Report> {
-    // SAFETY: `node` is valid, and so are its arguments.
-    let of_user = unsafe {
-        let cast = casts_between_object_and_number(node).then_some(node);
-        let oids = oids_looked_up(node).into_iter().chain(cast);
-        oids.filter_map(|it| oid_written_as_number(it))
-            .find(|it| *it >= pg_sys::FirstNormalObjectId)
-    };
-    let Some(oid) = of_user else { return Ok(()) };
-    Err(Report::not_supported(format!("cannot send a definition with OID {oid} to other nodes"))
-        .detail("An object has another OID on each node.")
-        .hint("Refer to the object by its name, as in 'name'::regclass."))
 }
 
 /// Whether the fields have other names than `f1`, `f2` and so on, which those of the printed `ROW(…)` would get.

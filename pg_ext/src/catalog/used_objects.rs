@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use cluster::ddl::ObjectAddress;
-use fdw::{base_type, is_stored_as_oid};
 use pg::Report;
 use pg::compat::{CASTS, TEXT_SEARCH_CONFIGURATIONS};
 use pg::functions::node_calls;
@@ -125,46 +124,4 @@ pub fn is_among(patterns: &str, name: &str) -> bool {
         (_, Some(beginning)) => name.starts_with(beginning),
         _ => name == it,
     })
-}
-
-/// Whether a node casts between an integer or OID and a type that is stored as an OID.
-///
-/// SAFETY: `node` is a valid part of an expression.
-pub unsafe fn casts_between_object_and_number(node: *mut Node) -> bool {
-    use pg_sys::{INT2OID, INT4OID, INT8OID, OIDOID};
-    // SAFETY: `node` is a valid expression, and each cast follows its tag.
-    unsafe {
-        let value: Option<*mut Node> = match (*node).type_ {
-            NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),
-            NodeTag::T_FuncExpr => {
-                let call = &*node.cast::<pg_sys::FuncExpr>();
-                let is_cast = call.funcid == pg_sys::F_INT8_OID
-                    || call.funcformat != pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
-                cells(call.args).next().filter(|_| is_cast)
-            }
-            _ => None,
-        };
-        value.is_some_and(|value| {
-            let types = [value, node].map(|it| base_type(pg_sys::exprType(it), -1).0);
-            types.into_iter().any(is_stored_as_oid)
-                && types.iter().any(|it| [OIDOID, INT2OID, INT4OID, INT8OID].contains(it))
-        })
-    }
-}
-
-/// The value of a constant of type `integer` or `oid`, which may be cast to a type with the same representation.
-///
-/// # Safety
-/// `expression` is valid.
-pub unsafe fn oid_written_as_number(mut expression: *mut Node) -> Option<u32> {
-    // SAFETY: casts follow the tags; both types are passed by value.
-    unsafe {
-        while pgrx::is_a(expression, NodeTag::T_RelabelType) {
-            expression = (*expression.cast::<pg_sys::RelabelType>()).arg.cast();
-        }
-        let constant = pgrx::is_a(expression, NodeTag::T_Const)
-            .then(|| &*expression.cast::<pg_sys::Const>())?;
-        let is_number = [pg_sys::INT4OID, pg_sys::OIDOID].contains(&constant.consttype);
-        (is_number && !constant.constisnull).then_some(constant.constvalue.value() as u32)
-    }
 }

@@ -141,6 +141,7 @@ fn other_nodes_look_up_no_oid_for_the_rows_of_an_altered_table() -> anyhow::Resu
                 &using("makeaclitem(role, 0, 'SELECT', false)"),
                 &using("acldefault(left('r', id)::\"char\", 'reader'::regrole)"),
                 &using("satisfies_hash_partition('s'::regclass, 1, 0, id)"),
+                &using("array_in(format('{%s}', id)::cstring, 's'::regtype, -1)::text"),
                 &format!(
                     "ALTER TABLE {table} ADD b bool
                          DEFAULT satisfies_hash_partition('s'::regclass, 1, 0, random()::int)"
@@ -173,6 +174,18 @@ fn a_definition_with_the_oid_of_a_users_object_is_refused() -> anyhow::Result<()
                 &format!("ALTER TABLE {table} ADD CHECK ({is_in_partition})"),
                 &format!("ALTER TABLE {table} ADD CHECK (v <> {rel}::regclass::text)"),
                 &format!("ALTER TABLE {table} ADD a aclitem GENERATED ALWAYS AS ({item}) STORED"),
+                &format!(
+                    "ALTER TABLE {table} ADD o oid GENERATED ALWAYS AS ('s'::regclass) STORED"
+                ),
+                &format!("ALTER TABLE {table} ADD g regrole GENERATED ALWAYS AS (role) STORED"),
+                &format!("ALTER TABLE {table} ADD rel regclass DEFAULT '{rel}'"),
+                &format!("ALTER TABLE {table} ALTER v TYPE regclass USING '{rel}'::regclass"),
+                &format!("CREATE POLICY p ON {table} USING (v::regclass = '{rel}'::regclass)"),
+                &format!(
+                    "SET LOCAL shardman.broadcast_ddl = on;
+                     CREATE VIEW w AS SELECT id, '{rel}'::regclass FROM {table}"
+                ),
+                &format!("ALTER TABLE {table} ADD rel regclass CHECK (rel = '{rel}')"),
                 &format!("CREATE INDEX ON {table} (v) WHERE {is_in_partition}"),
                 &format!(
                     "CREATE TABLE n (id int CHECK ({is_in_partition})) WITH (distributed_by = 'id')"
@@ -180,12 +193,39 @@ fn a_definition_with_the_oid_of_a_users_object_is_refused() -> anyhow::Result<()
             ],
         )?;
         nodes[0].run(&format!(
-            "ALTER TABLE {table} ADD CHECK (satisfies_hash_partition('s'::regclass, 1, 0, id));
+            "ALTER TABLE {table} ADD CHECK (satisfies_hash_partition('s'::regclass, 1, 0, id)),
+                 ADD rel regclass DEFAULT 's';
+             ALTER TABLE {table} ADD is_s bool GENERATED ALWAYS AS (rel = 's'::regclass) STORED,
+                 ADD part regclass GENERATED ALWAYS AS (tableoid) STORED;
              INSERT INTO {table} SELECT generate_series(13, 24)"
         ))?;
-        all_see(&nodes, &format!("SELECT count(*) FROM {table}"), "24")?;
+        all_see(&nodes, &format!("SELECT count(*) FROM {table} WHERE is_s"), "24")?;
     }
     Ok(())
+}
+
+#[test]
+fn a_cast_to_a_domain_does_not_yield_the_oids_of_other_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let nodes = nodes_with_role(&cluster)?;
+    let one = &nodes[0];
+    one.run(
+        "CREATE DOMAIN number AS oid CHECK (VALUE <> 0);
+         CREATE DOMAIN relation AS regclass;
+         ALTER TABLE s ADD rel regclass DEFAULT 's', ADD n number;
+         CREATE TABLE keyed (rel regclass PRIMARY KEY) WITH (replicated)",
+    )?;
+    let is_own = "rel::number = (SELECT 's'::regclass::oid)";
+    all_see(&nodes, &format!("SELECT count(*) FROM s WHERE {is_own}"), "12")?;
+    are_unsupported(
+        one,
+        &[
+            "ALTER TABLE s ALTER rel TYPE number",
+            "ALTER TABLE s ALTER role TYPE relation",
+            "ALTER TABLE s ADD x number DEFAULT 's'::regclass",
+            "ALTER TABLE keyed ALTER rel TYPE number",
+        ],
+    )
 }
 
 #[test]

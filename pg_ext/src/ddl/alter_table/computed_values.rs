@@ -23,9 +23,9 @@ use pgrx::pg_sys::{AlterTableCmd, AlterTableStmt, ColumnDef, Node, NodeTag, Oid}
 use pgrx::prelude::*;
 
 use super::{node_dependence, qualified_columns};
-use crate::catalog::check_printable;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::used_objects::add_used;
+use crate::catalog::{check_printable, oids};
 
 thread_local! {
     static RECEIVED: Cell<Vec<ComputedValue>> = const { Cell::new(Vec::new()) };
@@ -104,12 +104,13 @@ pub unsafe fn compute(
                 values.of_each_node.push(NodeDependent { column: name.clone(), reason });
             }
             let Some(expression) = expression else { continue };
+            oids::check_quoted(expression, &text_of(query))?;
             let expression =
                 functions::spell_out_defaults(pg_sys::copyObjectImpl(expression.cast()).cast());
             let folded = replace_nodes(expression, |node, _| fold(node));
-            if node_dependence::looks_up_oid(folded) {
+            if oids::looks_up_oid(folded) {
                 // The other nodes of a replicated table could fail before they get this node's values.
-                let reason = node_dependence::OTHER_OID.to_owned();
+                let reason = oids::OTHER_OID.to_owned();
                 return Err(NodeDependent { column: name, reason }.refusal());
             }
             add_used(folded, &mut values.used);

@@ -2,15 +2,14 @@
 //! an expression for each row. Of PostgreSQL's functions only those pass that are known to.
 #![allow(unsafe_code)]
 
-use pg::functions::{node_calls, oids_looked_up};
+use pg::functions::node_calls;
 use pg::strings::text_of;
 use pg::walk::{Step, walk_expression};
 use pgrx::pg_sys::{Node, NodeTag, Oid};
 use pgrx::prelude::*;
 
-use crate::catalog::used_objects::{
-    casts_between_object_and_number, is_among, oid_written_as_number,
-};
+use crate::catalog::oids::{OTHER_OID, casts_between_object_and_number};
+use crate::catalog::used_objects::is_among;
 
 /// Stable functions that convert or print their arguments, under settings that every node is given.
 /// A star at one end stands for any text.
@@ -22,25 +21,6 @@ const CONVERTING: &str = "*_in *_out reg* aclitemin aclitemout age anytextcat ar
 /// Volatile functions whose values are as good from one node as from another.
 const DRAWING: &str = "array_sample array_shuffle clock_timestamp gen_random_uuid nextval pg_sleep* \
     random* timeofday uuidv*";
-
-/// The reason why an OID cannot be sent to another node.
-pub const OTHER_OID: &str = "An object has another OID on each node.";
-
-/// Whether a built-in function would look up an OID that may be that of a user-defined object. On another node it would
-/// find no object or a wrong one.
-///
-/// # Safety
-/// `expression` is analysed.
-pub unsafe fn looks_up_oid(expression: *mut Node) -> bool {
-    // SAFETY: `expression` is valid, and the walk passes its nodes.
-    unsafe {
-        let may_differ =
-            |it| oid_written_as_number(it).is_none_or(|oid| oid >= pg_sys::FirstNormalObjectId);
-        walk_expression(expression, |node, _| {
-            Step::found_if(oids_looked_up(node).into_iter().any(may_differ))
-        })
-    }
-}
 
 /// A sentence that says why a node would come to a result of its own, if it would.
 ///

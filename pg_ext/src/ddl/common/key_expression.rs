@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::check_printable;
 use crate::catalog::key_types::{check_key_collation, check_key_type};
-use crate::catalog::used_objects::casts_between_object_and_number;
+use crate::catalog::oids::casts_between_object_and_number;
 use crate::node::serving::needs_upgrade;
 
 /// An expression over the columns of a table.

@@ -25,7 +25,7 @@ use super::{overloads, schema_elements, shadowed};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::no_such_table;
-use crate::catalog::{definition_of, registry};
+use crate::catalog::{check_quoted_oids, definition_of, registry};
 use crate::ddl::alter_table::add_serial::{self, AddedSerials};
 use crate::ddl::alter_table::all_triggers;
 use crate::ddl::alter_table::computed_values::{self, Received, Values};
@@ -421,9 +421,11 @@ impl CarriedHere {
                 Some(read) => carried.subject.relations = read,
                 None => return Ok(()),
             }
+            check_quoted_oids(view, &carried.statement)?;
         }
         if let Some(rel) = self.table {
             alter::check_key_values(rel, &self.values)?;
+            check_quoted_oids(rel, &carried.statement)?;
             carried.new_constraints = new_constraints(rel, &self.constraints_before)?;
             align(Some(rel).filter(|_| !carried.is_about_several))?;
             all_triggers::finish(rel, carried.enables_keys)?;
