@@ -408,6 +408,15 @@ CREATE OR REPLACE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
             FROM granted AS g, aclexplode(g.acl) AS a
             GROUP BY g.columns, a.grantee, a.is_grantable
             UNION ALL
+            -- The row type has privileges of its own.
+            SELECT 6, '', format('REVOKE ALL ON TYPE %s FROM PUBLIC, %I', rel::regclass, pg_get_userbyid(t.typowner))
+            FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype WHERE c.oid = rel AND t.typacl IS NOT NULL
+            UNION ALL
+            SELECT 7, '', format('GRANT USAGE ON TYPE %s TO %s', rel::regclass,
+                       CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(a.grantee)) END)
+                   || CASE WHEN a.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
+            FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype, aclexplode(t.typacl) AS a WHERE c.oid = rel
+            UNION ALL
             SELECT 8, kind || name, format('COMMENT ON %s %s IS %L', kind, CASE
                        WHEN kind IN ('INDEX', 'STATISTICS') THEN name
                        WHEN kind IN ('TABLE', 'FOREIGN TABLE', 'COLUMN') THEN rel::regclass || name

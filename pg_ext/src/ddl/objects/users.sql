@@ -3,6 +3,12 @@
 WITH RECURSIVE using_it(class, id) AS (
     SELECT o.class, o.id FROM unnest($1, $2) AS o(class, id)
     UNION
+    -- A table needs its own row type.
+    SELECT c.tableoid, c.oid
+    FROM unnest($1, $2) AS o(class, id)
+         JOIN pg_type AS t ON t.tableoid = o.class AND t.oid = o.id
+         JOIN pg_class AS c ON c.oid = t.typrelid AND c.relkind IN ('r', 'p')
+    UNION
     SELECT n.class, n.id
     FROM using_it AS u
          CROSS JOIN LATERAL (

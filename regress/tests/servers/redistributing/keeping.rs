@@ -21,6 +21,7 @@ const SETTINGS: &str = r#"
                     obj_description(s.oid, 'pg_class')), ', ' ORDER BY s.relname)
          FROM unnest('{id,n}'::text[]) AS a JOIN pg_class AS s ON s.oid = pg_get_serial_sequence('"Tä"', a)::regclass),
         (SELECT string_agg(polname, ', ') FROM pg_policy WHERE polrelid = c.oid), relrowsecurity, relacl,
+        (SELECT typacl FROM pg_type WHERE oid = c.reltype),
         has_column_privilege('clerk', c.oid, 'xmin', 'SELECT'))
     FROM pg_class AS c WHERE oid = '"Tä"'::regclass"#;
 
@@ -40,6 +41,7 @@ fn a_table_keeps_the_settings_of_its_columns_indexes_and_sequences() -> anyhow::
            ALTER TABLE "Tä" ALTER b SET STORAGE MAIN, ALTER b SET STATISTICS 55, ALTER b SET (n_distinct = 5);
            ALTER SEQUENCE "Tä_n_seq" SET (block_size = 7); COMMENT ON SEQUENCE "Tä_id_seq" IS 'ids';
            GRANT INSERT, SELECT (id, xmin) ON "Tä" TO clerk; GRANT USAGE ON "Tä_id_seq" TO clerk;
+           REVOKE USAGE ON TYPE "Tä" FROM PUBLIC; GRANT USAGE ON TYPE "Tä" TO clerk;
            ALTER TABLE "Tä" ENABLE ROW LEVEL SECURITY; CREATE POLICY everything ON "Tä" USING (true)"#,
     )?;
     one.run(r#"INSERT INTO "Tä" (a) SELECT generate_series(1, 20)"#)?;
