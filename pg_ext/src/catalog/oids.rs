@@ -63,7 +63,15 @@ pub unsafe fn check_generation(column: &str, expression: *mut Node) -> Result<()
             let is_own = relabeled(node).is_some_and(|it| {
                 pgrx::is_a(it, NodeTag::T_Var) && (*it.cast::<pg_sys::Var>()).varattno < 0
             });
-            match compares || is_builtin || is_own || !oids_looked_up(node).is_empty() {
+            // NULLIF returns its first operand as the `oid` that it has compared.
+            let is_cast_back =
+                relabeled(node).is_some_and(|it| !compared_with_object(it).is_empty());
+            match compares
+                || is_builtin
+                || is_own
+                || is_cast_back
+                || !oids_looked_up(node).is_empty()
+            {
                 true => Step::Skip,
                 false => Step::found_if(casts_between_object_and_number(node)),
             }
@@ -139,9 +147,12 @@ unsafe fn oid_written_as_number(mut expression: *mut Node) -> Option<u32> {
 ///
 /// SAFETY: `node` is valid.
 unsafe fn compared_with_object(node: *mut Node) -> Vec<*mut Node> {
-    // SAFETY: the cast follows the tag, and operands are expressions.
+    // SAFETY: the nodes of these tags are OpExprs, and operands are expressions.
     unsafe {
-        if !pgrx::is_a(node, NodeTag::T_OpExpr) {
+        if !matches!(
+            (*node).type_,
+            NodeTag::T_DistinctExpr | NodeTag::T_NullIfExpr | NodeTag::T_OpExpr
+        ) {
             return Vec::new();
         }
         let operands: Vec<_> = cells((*node.cast::<pg_sys::OpExpr>()).args).collect();

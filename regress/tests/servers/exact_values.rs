@@ -196,6 +196,7 @@ fn a_definition_with_the_oid_of_a_users_object_is_refused() -> anyhow::Result<()
             "ALTER TABLE {table} ADD CHECK (satisfies_hash_partition('s'::regclass, 1, 0, id)),
                  ADD rel regclass DEFAULT 's';
              ALTER TABLE {table} ADD is_s bool GENERATED ALWAYS AS (rel = 's'::regclass) STORED,
+                 ADD other regclass GENERATED ALWAYS AS (nullif(rel, 'r'::regclass)) STORED,
                  ADD part regclass GENERATED ALWAYS AS (tableoid) STORED;
              INSERT INTO {table} SELECT generate_series(13, 24)"
         ))?;
