@@ -106,11 +106,7 @@ pub fn wait_for_names() {
 /// Whether a name that is not found may have been created while this node was down or unreachable. For a client's own
 /// session; raises nothing and reads no catalogue.
 pub fn may_lack_names() -> bool {
-    let is_cut_off = || {
-        let until = state().lease_until.load(Ordering::Acquire);
-        until != 0 && !has_lease()
-    };
-    is_known_user_session() && !is_own_work() && (serving() != Serving::Yes || is_cut_off())
+    is_known_user_session() && !is_own_work() && (serving() != Serving::Yes || has_lost_lease())
 }
 
 /// Whether what runs is a client's own statement, and no work of the extension for it.
@@ -267,6 +263,11 @@ fn has_lease() -> bool {
         return true;
     }
     clock::now() < state().lease_until.load(Ordering::Acquire)
+}
+
+/// Whether this node has had a lease, and has none now. A node that has failed over gets none before it is active again.
+pub fn has_lost_lease() -> bool {
+    state().lease_until.load(Ordering::Acquire) != 0 && !has_lease()
 }
 
 /// Whether this node has just started or returned, and has not heard from a majority yet.

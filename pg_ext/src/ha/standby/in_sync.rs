@@ -131,17 +131,16 @@ impl FollowerMonitor {
             return Ok(false);
         };
         self.was_member = true;
-        let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::is_cut_off());
-        if self.is_cut_off && !was_cut_off {
-            // What clients read here could be outdated.
-            log!("shardman: this node may be failed over, so its clients are disconnected");
-            end_clients(false);
-        }
+        let was_cut_off = self.is_cut_off;
+        self.check_cut_off();
+        pg::failpoint::reach(format_args!("followers-of-{}", identity.node_id));
         // No commit of the cluster's rows may be left waiting: it would be acknowledged, though the cluster lacks it.
         if (was_cut_off || !serving::is_confirmed()) && is_removed()? {
             return release_followers().map(|()| false);
         }
         let Some(known) = known(identity.node_id)? else { return Ok(false) };
+        // If the log tells of a failover, the next step releases commits that it has lost.
+        self.check_cut_off();
         let followers = known.followers();
         serving::note_standby(!followers.is_empty());
         if !followers.is_empty() && unconfirmed_commits::may_lack_commits() {
@@ -185,6 +184,16 @@ impl FollowerMonitor {
             }
         }
         Ok(!followers.is_empty())
+    }
+
+    /// Terminates the clients when this node has become cut off: what they read could be outdated, and what they
+    /// commit could be lost.
+    fn check_cut_off(&mut self) {
+        let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::is_cut_off());
+        if self.is_cut_off && !was_cut_off {
+            log!("shardman: this node may be failed over, so its clients are disconnected");
+            end_clients(false);
+        }
     }
 
     fn observe<'a>(

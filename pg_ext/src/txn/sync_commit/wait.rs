@@ -128,8 +128,10 @@ pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
             };
             let is_forwarded_to_others = WAITS.replace(false);
             let is_flushed = !(wants || is_forwarded_to_others) || wait_for_lsn(written);
-            IS_UNSURE.set(!is_flushed);
-            if !is_flushed {
+            let is_confirmed = is_flushed && !may_be_overruled();
+            IS_UNSURE.set(!is_confirmed);
+            if !is_confirmed {
+                withhold_answer();
                 // The session ends. Recovery finishes what is prepared on other nodes.
                 fdw::leave_prepared();
             }
@@ -141,6 +143,28 @@ pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
         }
         _ => {}
     }
+}
+
+/// Whether a failover may have lost the commit that has just been written.
+///
+/// A node that learns of its failover stops waiting for its followers, so the end of the wait proves nothing there. It
+/// has terminated its clients before, and it gets no lease while their transactions have locks on what has failed over.
+#[allow(unsafe_code)]
+fn may_be_overruled() -> bool {
+    // SAFETY: reads a flag that a signal handler sets, and a variable of the backend.
+    let is_terminated_writer = unsafe {
+        std::ptr::read_volatile(&raw const pg_sys::ProcDiePending) != 0
+            && pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId
+    };
+    is_terminated_writer && serving::has_lost_lease()
+}
+
+/// Sends nothing more to the client of a session that is being terminated, as PostgreSQL does when that ends its own
+/// wait. The client would take the command's tag for a success.
+#[allow(unsafe_code)]
+fn withhold_answer() {
+    // SAFETY: only this process's main thread uses the variable.
+    unsafe { pg_sys::whereToSendOutput = pg_sys::CommandDest::DestNone };
 }
 
 /// Whether the standby may lack what this session has committed last: the session is being

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use anyhow::{Context, ensure};
 use cluster::identifier::quote_identifier;
 use regress::{
-    PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node, poll_slowly,
+    Failpoint, PausedProcess, Session, TestCluster, db_error, eventually, keys_on_node, poll_slowly,
 };
 
 use super::bank::BOUND;
@@ -149,6 +149,54 @@ fn no_transaction_stays_in_doubt_after_a_failover() -> anyhow::Result<()> {
 #[test]
 fn a_coordinator_that_returns_follows_the_outcome_of_its_failover() -> anyhow::Result<()> {
     fail_over_during_commits(true)
+}
+
+/// Node 3 fails over while a commit of `rows` waits for its replica. The backend stands still, as it does behind a
+/// stalled disk, until its node has learned of the failover and has stopped waiting for the replica. So does the node's
+/// `keeper` until it can read of the failover.
+fn resume_overruled_commit(
+    cluster: &TestCluster,
+    keeper: PausedProcess,
+    rows: &[(&str, i64)],
+) -> anyhow::Result<()> {
+    let (one, victim) = (cluster.session(1)?, cluster.superuser(3)?);
+    let sender = pause(&victim, "backend_type = 'walsender'")?;
+    let (process, commit) = commit_unacknowledged(cluster, 3, rows)?;
+    let backend = pause(&victim, &process)?;
+    let metadata_worker = pause(&victim, "backend_type = 'shardman metadata worker'")?;
+    until_failed_over(&one, 3)?;
+    drop((sender, metadata_worker));
+    until(&victim, "count(*) = 0 FROM pg_stat_replication")?;
+    until(&victim, "in_sync = '{}' FROM shardman.replica_holders WHERE node_id = 3")?;
+    drop(keeper);
+    eventually("commits stop waiting for the replica", BOUND, || {
+        let names = cluster.superuser(3)?.value("SHOW synchronous_standby_names")?;
+        Ok(names.is_empty().then_some(()))
+    })?;
+    drop(backend);
+    ensure!(commit.join().expect("no panic").is_err(), "the lost commit was acknowledged");
+    Ok(())
+}
+
+#[test]
+fn a_commit_that_a_failover_has_lost_is_not_acknowledged() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    // The keeper has just found that its node is not cut off.
+    let keeper = Failpoint::arm(&cluster, "followers-of-3")?.reached()?;
+    resume_overruled_commit(&cluster, keeper, &[(T, keys_on_node(&cluster, T, 3)?[0])])?;
+    ensure_changed(&cluster.session(1)?, T, &[])
+}
+
+#[test]
+fn a_commit_that_a_failover_has_lost_has_no_second_phase() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    let recovery = pause_worker(&cluster.superuser(2)?, "recovery worker")?;
+    let keeper = pause_worker(&cluster.superuser(3)?, "keeper")?;
+    let resumed = resume_overruled_commit(&cluster, keeper, &[(T, own[0]), (T, other[0])]);
+    drop(recovery);
+    until(&cluster.session(2)?, "count(*) = 0 FROM pg_prepared_xacts")?;
+    ensure_changed(&cluster.session(1)?, T, &[]).and(resumed)
 }
 
 /// Node 2 takes part with a partition that fails over and with one that waits for it.
