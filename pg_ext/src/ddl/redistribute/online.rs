@@ -131,7 +131,7 @@ impl<'a> Online<'a> {
     /// Copies the rows that have changed since the last copy, and returns their number.
     pub fn catch_up(&self) -> Result<usize, Report> {
         with_cluster_snapshot(|| {
-            let tables = self.tables()?;
+            let tables = self.locked_tables()?;
             let _acting = ActingAs::restricted(tables.owner);
             let mut count = 0;
             self.each_changes(&tables, |_, changes| {
@@ -153,9 +153,9 @@ impl<'a> Online<'a> {
         let _ours = OwnJob::begin(self.job);
         lock_ddl()?;
         schema_change::note_other_work();
-        let tables = self.tables()?;
-        let _acting = ActingAs::client(tables.owner);
         jobs::set_short_lock_timeout()?;
+        let tables = self.locked_tables()?;
+        let _acting = ActingAs::client(tables.owner);
         tables.lock_new()?;
         tables.redirect_views()?;
         tables.lock_all_out()?;
@@ -297,6 +297,15 @@ impl<'a> Online<'a> {
     fn tables(&self) -> Result<Rebuild<'a>, Report> {
         let _acting = ActingAs::user(jobs::role_of(self.user)?);
         Rebuild::of(self.wanted, self.schema.clone())
+    }
+
+    /// Locks the present tables before their definitions are read. ALTER TABLE could otherwise change the owner between
+    /// two reads, or wait for a sequence that this transaction has locked before its table.
+    fn locked_tables(&self) -> Result<Rebuild<'a>, Report> {
+        for rel in affected_tables(self.wanted)? {
+            pg::locks::lock_relation(rel, pg_sys::AccessShareLock);
+        }
+        self.tables()
     }
 
     /// What has to stay as it is for all changes to be recorded and to fit the new table: the `layout` in the first
