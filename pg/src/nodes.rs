@@ -203,3 +203,18 @@ pub unsafe fn column_like(index: i32, number: i16, expression: *mut Node) -> *mu
         pg_sys::makeVar(index, number, kind, modifier, collation, 0).cast()
     }
 }
+
+/// The argument of a cast that keeps the representation. The cast to a domain needs no RelabelType for that.
+///
+/// # Safety
+/// `node` is valid.
+pub unsafe fn relabeled(node: *mut Node) -> Option<*mut Node> {
+    // SAFETY: each cast follows its tag.
+    unsafe {
+        match (*node).type_ {
+            NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),
+            NodeTag::T_CoerceToDomain => Some((*node.cast::<pg_sys::CoerceToDomain>()).arg.cast()),
+            _ => None,
+        }
+    }
+}

@@ -4,6 +4,7 @@ use std::ptr::null_mut;
 
 use pg::functions::oids_looked_up;
 use pg::lists::cells;
+use pg::nodes::relabeled;
 use pgrx::pg_sys::{self, Node, NodeTag};
 
 use crate::types::{base_type, find_within, is_builtin, names_an_object};
@@ -30,14 +31,6 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
                 return is_changed.then_some("it contains XML that would change on the way");
             }
             NodeTag::T_Param => return None,
-            // Comparisons of reg* values convert them to `oid`, too.
-            NodeTag::T_RelabelType => {
-                is_name(node) != is_name((*node.cast::<pg_sys::RelabelType>()).arg.cast())
-            }
-            // No RelabelType comes before the cast to a domain.
-            NodeTag::T_CoerceToDomain => {
-                is_name(node) != is_name((*node.cast::<pg_sys::CoerceToDomain>()).arg.cast())
-            }
             NodeTag::T_FuncExpr => {
                 let call = &*node.cast::<pg_sys::FuncExpr>();
                 let takes_name = || cells::<Node>(call.args).any(is_name);
@@ -46,7 +39,8 @@ pub unsafe fn differs_there(node: *mut Node, is_whole: bool) -> Option<&'static 
                     call.funcid == pg_sys::F_INT8_OID || call.funcresulttype == pg_sys::BYTEAOID;
                 is_name(node) || returns_oid && takes_name() || !oids_looked_up(node).is_empty()
             }
-            _ => false,
+            // Comparisons of reg* values convert them to `oid`, too.
+            _ => relabeled(node).is_some_and(|value| is_name(node) != is_name(value)),
         };
         let is_sorted_by_oid =
             is_whole && find_within(pg_sys::exprType(node), &names_an_object).is_some();

@@ -5,6 +5,7 @@ use fdw::{base_type, is_stored_as_oid, names_an_object};
 use pg::Report;
 use pg::functions::oids_looked_up;
 use pg::lists::cells;
+use pg::nodes::relabeled;
 use pg::walk::{Step, walk_expression, walk_tree};
 use pgrx::pg_sys::{Node, NodeTag};
 use pgrx::prelude::*;
@@ -158,20 +159,6 @@ unsafe fn compared_with_object(node: *mut Node) -> Vec<*mut Node> {
         let operands: Vec<_> = cells((*node.cast::<pg_sys::OpExpr>()).args).collect();
         let has_object = operands.iter().any(|it| casts_between_object_and_number(*it));
         if has_object { operands } else { Vec::new() }
-    }
-}
-
-/// The argument of a cast that keeps the representation. The cast to a domain needs no RelabelType for that.
-///
-/// SAFETY: `node` is valid.
-unsafe fn relabeled(node: *mut Node) -> Option<*mut Node> {
-    // SAFETY: each cast follows its tag.
-    unsafe {
-        match (*node).type_ {
-            NodeTag::T_RelabelType => Some((*node.cast::<pg_sys::RelabelType>()).arg.cast()),
-            NodeTag::T_CoerceToDomain => Some((*node.cast::<pg_sys::CoerceToDomain>()).arg.cast()),
-            _ => None,
-        }
     }
 }
 
