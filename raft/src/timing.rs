@@ -7,12 +7,12 @@ use std::time::Duration;
 pub struct Timing {
     /// The interval between the leader's heartbeats, and the timeout for the answer to one.
     pub heartbeat: Duration,
-    /// A follower that has heard nothing for `election_max`, and then for a random
-    /// time between this and `election_max`, stands for election. Two seconds at
-    /// least together: logging in to a peer must not trip it.
-    pub election_min: Duration,
-    /// See `election_min`.
-    pub election_max: Duration,
+    /// A voter that has heard no leader for this long stands for election, if a majority would vote for it.
+    pub election: Duration,
+    /// A voter that has heard a leader refuses all candidates for this long. Shorter than `election`.
+    pub leader_lease: Duration,
+    /// The timeout for the answer to a vote request. Between `heartbeat` and `leader_lease`.
+    pub vote: Duration,
     /// The timeout for connecting to a peer and logging in.
     pub connect: Duration,
     /// The timeout for a peer's answer to a message of Raft; the connection is dropped after that.
@@ -33,8 +33,9 @@ impl Default for Timing {
     fn default() -> Self {
         Timing {
             heartbeat: Duration::from_millis(250),
-            election_min: Duration::from_millis(800),
-            election_max: Duration::from_millis(1200),
+            election: Duration::from_millis(1400),
+            leader_lease: Duration::from_millis(1200),
+            vote: Duration::from_millis(800),
             connect: Duration::from_secs(5),
             call: Duration::from_secs(5),
             snapshot: Duration::from_secs(30),

@@ -36,6 +36,12 @@ pub(crate) fn node_id(id: RaftNodeId) -> NodeId {
     NodeId(u32::try_from(id).unwrap_or(u32::MAX))
 }
 
+/// The leader, unless it has given up its vote: openraft names it until it has stepped down, but it may append nothing.
+pub(crate) fn voting_leader(metrics: &RaftMetrics) -> Option<RaftNodeId> {
+    let votes = |id: &RaftNodeId| metrics.membership_config.voter_ids().any(|voter| voter == *id);
+    metrics.current_leader.filter(votes)
+}
+
 /// The index that users of this crate see; the membership that `initialize`
 /// writes has openraft's index 0, which is our "nothing applied yet".
 pub(crate) fn log_index(log_id: Option<LogId>) -> LogIndex {

@@ -17,7 +17,7 @@ pub enum RaftState {
     Learner,
     /// The node votes and follows.
     Follower,
-    /// The node stands for election.
+    /// The node misses a leader, and asks for votes.
     Candidate,
     /// The node is the leader.
     Leader,

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::RaftError;
 use crate::local::{MAX_FRAME_BYTES, Request, Response};
-use crate::type_config::{RaftNodeId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::type_config::{LogId, RaftNodeId, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// The newest frame format. `FIRST_FORMAT`, that of release 0.1.0, is still accepted, since versions differ during an
 /// upgrade. A frame uses the oldest format that can express it; unknown formats are refused.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 const FIRST_FORMAT: u32 = 3;
 
 /// Room that the local protocol needs around a frame (its tag).
@@ -54,6 +54,10 @@ pub(crate) struct Answer {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Ask {
     Append(AppendEntriesRequest<TypeConfig>),
+    /// Whether the peer would vote for the sender, whose log ends at `last`.
+    PreVote {
+        last: Option<LogId>,
+    },
     Vote(VoteRequest<RaftNodeId>),
     /// A vote request of the successor that the leader has chosen. The leader's lease is no reason to refuse it.
     #[serde(rename = "vote_for_heir")]
@@ -87,6 +91,7 @@ pub(crate) enum Ask {
 impl Ask {
     fn format(&self) -> u32 {
         match self {
+            Ask::PreVote { .. } => 5,
             Ask::WhoIsThere | Ask::TakeBack(_) | Ask::SendLog(_) => 4,
             _ => FIRST_FORMAT,
         }
@@ -129,6 +134,9 @@ pub(crate) struct SnapshotBody {
 #[allow(clippy::large_enum_variant)]
 pub(crate) enum Reply {
     Append(AppendEntriesResponse<RaftNodeId>),
+    PreVote {
+        is_granted: bool,
+    },
     Vote(VoteResponse<RaftNodeId>),
     /// The peer has done what it was asked for.
     Done,
@@ -266,8 +274,8 @@ mod tests {
 
     #[test]
     fn another_format_is_told_from_rubbish() {
-        let newer = br#"{"format":5,"letter":"?"}"#;
-        assert_eq!(refusal(newer, "c", 2), Some(RaftError::WrongFormat { ours: 4, theirs: 5 }));
+        let newer = br#"{"format":6,"letter":"?"}"#;
+        assert_eq!(refusal(newer, "c", 2), Some(RaftError::WrongFormat { ours: 5, theirs: 6 }));
         assert!(matches!(refusal(b"\xff\x00", "c", 2), Some(RaftError::Malformed { .. })));
     }
 

@@ -11,7 +11,7 @@ use super::member::Member;
 use crate::event::{Announcer, Event, Level};
 use crate::network::Peers;
 use crate::store::{Applied, Journal};
-use crate::type_config::{RaftMetrics, node_id};
+use crate::type_config::{RaftMetrics, node_id, voting_leader};
 
 impl Member {
     /// Announces what is applied, from the current state on, who leads, and the end of Raft, until [`Member::stop`].
@@ -72,7 +72,7 @@ async fn watch_raft(
                 let members = effective.nodes().map(|(id, node)| (node_id(*id), node.addr.clone()));
                 peers.keep(members.collect());
             }
-            (metrics.running_state.clone(), metrics.current_leader, metrics.current_term)
+            (metrics.running_state.clone(), voting_leader(&metrics), metrics.current_term)
         };
         if let Err(fatal) = running {
             return announcer.send(Event::Failed(fatal.to_string()));

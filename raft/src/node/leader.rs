@@ -11,7 +11,7 @@ use super::member::Member;
 use super::routing::unanswered;
 use crate::error::RaftError;
 use crate::local::{Request, Response};
-use crate::type_config::{log_index, raft_id};
+use crate::type_config::{log_index, raft_id, voting_leader};
 
 /// A command that is larger would make frames that peers refuse.
 const MAX_COMMAND_BYTES: usize = 16 * 1024 * 1024;
@@ -89,11 +89,11 @@ impl Member {
     pub(super) fn check_leading(&self) -> Result<(), RaftError> {
         let metrics = self.metrics();
         let is_leader = metrics.state.is_leader()
-            && metrics.current_leader == Some(raft_id(self.identity.node_id));
+            && voting_leader(&metrics) == Some(raft_id(self.identity.node_id));
         let is_alone = metrics.membership_config.membership().voter_ids().count() <= 1;
         let is_heard = metrics
             .millis_since_quorum_ack
-            .is_some_and(|ms| u128::from(ms) <= self.timing.election_max.as_millis());
+            .is_some_and(|ms| u128::from(ms) <= self.timing.leader_lease.as_millis());
         if is_leader && (is_alone || is_heard) { Ok(()) } else { Err(RaftError::NotLeader) }
     }
 

@@ -46,6 +46,8 @@ pub(crate) struct Member {
     pub(super) successor_in: Arc<AtomicU64>,
     /// When a peer's message last reached this node.
     pub(super) called: Mutex<std::time::Instant>,
+    /// When this node last heard a leader, led, gave its vote or stood for election.
+    pub(super) election_postponed: Mutex<std::time::Instant>,
     pub(super) proposals: Arc<Forwarding>,
     pub(super) questions: Arc<Forwarding>,
     /// Held by the leader while it changes the membership: openraft refuses a
@@ -101,6 +103,7 @@ impl Member {
             appending: tokio::sync::RwLock::new(()),
             successor_in,
             called: Mutex::new(std::time::Instant::now()),
+            election_postponed: Mutex::new(std::time::Instant::now()),
             proposals,
             questions,
             membership: tokio::sync::Mutex::new(()),
@@ -277,8 +280,11 @@ fn openraft_config(surroundings: &Surroundings) -> Result<openraft::Config, Raft
     let config = openraft::Config {
         cluster_name: "shardman".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election_min),
-        election_timeout_max: millis(timing.election_max),
+        // openraft derives these two timeouts from the range of its own election timer.
+        election_timeout_min: millis(timing.vote),
+        election_timeout_max: millis(timing.leader_lease),
+        // See `hold_elections`.
+        enable_elect: false,
         install_snapshot_timeout: millis(timing.snapshot),
         max_payload_entries: ENTRIES_PER_MESSAGE,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(*snapshot_after),

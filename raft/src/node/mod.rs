@@ -1,6 +1,7 @@
 //! The node: a member of the cluster, or not yet one.
 
 mod announcements;
+mod election;
 mod forwarding;
 mod introduction;
 mod leader;

@@ -41,7 +41,7 @@ pub(super) async fn stay_reachable(member: Arc<Member>, announcer: Arc<Announcer
         );
         announcer.log(Level::Warning, message);
         // The new leader cannot tell this node of its election, so the end is not waited for long.
-        let handed_over = timeout(member.timing.election_max, member.hand_over(Some(successor)));
+        let handed_over = timeout(member.timing.leader_lease, member.hand_over(Some(successor)));
         if let Ok(Err(error)) = handed_over.await {
             announcer.log(Level::Warning, format!("could not hand the leadership over: {error}"));
         }
@@ -82,7 +82,7 @@ impl Member {
         let others: Vec<_> = members.voter_ids().filter(is_other).collect();
         let is_alive = |id: &u64| {
             let heard = self.peers.last_heard(node_id(*id));
-            heard.is_some_and(|heard| heard.elapsed() < self.timing.election_min)
+            heard.is_some_and(|heard| heard.elapsed() < self.timing.vote)
         };
         if others.len() < 2 || !others.iter().all(is_alive) {
             return None;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cluster::NodeId;
 use cluster::txn::Incarnation;
+use openraft::raft::{AppendEntriesResponse, VoteResponse};
 use tokio::time::Instant;
 
 use super::Member;
@@ -14,7 +15,7 @@ use crate::error::RaftError;
 use crate::event::Announcer;
 use crate::local::{Request, Response};
 use crate::network::{Acquaintance, Ask, Reply, SnapshotBody};
-use crate::type_config::{Snapshot, log_index, raft_id};
+use crate::type_config::{RaftNodeId, Snapshot, log_index, raft_id};
 
 impl Member {
     /// Serves a frame; whatever is wrong with it is in the reply, and in the
@@ -72,16 +73,19 @@ impl Member {
             Ask::Append(rpc) => {
                 let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
                 let response = self.raft.append_entries(rpc).await.map_err(RaftError::stopped)?;
+                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    self.postpone_election();
+                }
                 // The leader relies on acknowledged entries being on disk.
                 let on_disk = self.journal.on_disk(last.map_or(0, |last| last.index)).await;
                 on_disk.map_err(RaftError::storage)?;
                 Ok(Reply::Append(response))
             }
+            Ask::PreVote { last } => Ok(Reply::PreVote { is_granted: self.grants_pre_vote(last) }),
             Ask::Vote(rpc) => {
-                let response = self.raft.vote(rpc).await;
-                Ok(Reply::Vote(response.map_err(RaftError::stopped)?))
+                Ok(self.answer_vote(self.raft.vote(rpc).await.map_err(RaftError::stopped)?))
             }
-            Ask::VoteForSuccessor(rpc) => Ok(Reply::Vote(self.vote_for_successor(rpc).await?)),
+            Ask::VoteForSuccessor(rpc) => Ok(self.answer_vote(self.vote_for_successor(rpc).await?)),
             Ask::MeetVoters => {
                 self.meet_voters().await;
                 Ok(Reply::Done)
@@ -95,7 +99,11 @@ impl Member {
                 let bytes = serde_json::to_vec(&decided).map_err(RaftError::malformed)?;
                 let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) };
                 let response = self.raft.install_full_snapshot(vote, snapshot).await;
-                Ok(Reply::Snapshot(response.map_err(RaftError::stopped)?))
+                let response = response.map_err(RaftError::stopped)?;
+                if response.vote == vote {
+                    self.postpone_election();
+                }
+                Ok(Reply::Snapshot(response))
             }
             // A node that leads no more does not pass them on: the asking node
             // finds the new leader itself.
@@ -107,6 +115,13 @@ impl Member {
                 Err(RaftError::malformed("an introduction is no question for Raft"))
             }
         }
+    }
+
+    fn answer_vote(&self, response: VoteResponse<RaftNodeId>) -> Reply {
+        if response.vote_granted {
+            self.postpone_election();
+        }
+        Reply::Vote(response)
     }
 
     /// Serves forwarded requests concurrently, and answers in their order.

@@ -11,7 +11,7 @@ use super::Member;
 use super::forwarding::Forwarding;
 use crate::error::RaftError;
 use crate::local::{Request, Response};
-use crate::type_config::node_id;
+use crate::type_config::{node_id, voting_leader};
 
 /// The pause between two attempts, unless something changes sooner.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ impl Member {
     /// Completes when another node than `leader` is known to lead, or Raft has ended.
     async fn is_replaced(&self, leader: NodeId) {
         let mut metrics = self.raft.metrics();
-        while metrics.borrow_and_update().current_leader.is_none_or(|id| node_id(id) == leader) {
+        while voting_leader(&metrics.borrow_and_update()).is_none_or(|id| node_id(id) == leader) {
             if metrics.changed().await.is_err() {
                 return;
             }
@@ -111,9 +111,12 @@ impl Member {
 
     /// The leader as far as this node knows, and where it is reached.
     fn leader(&self) -> Option<(NodeId, String)> {
+        if self.misses_leader() {
+            return None;
+        }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let leader = metrics.current_leader?;
+        let leader = voting_leader(&metrics)?;
         let node = metrics.membership_config.membership().get_node(&leader)?;
         Some((node_id(leader), node.addr.clone()))
     }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::Member;
 use crate::error::RaftError;
 use crate::local::{MatchedIndex, RaftState, RaftStatus};
-use crate::type_config::{log_index, node_id};
+use crate::type_config::{log_index, node_id, voting_leader};
 
 /// Raft's own task answers at once, unless it is stuck on its disk; then the
 /// status is the last one known.
@@ -37,7 +37,7 @@ impl Member {
             cluster_id: Some(self.identity.cluster_id.clone()),
             node_id: Some(self.identity.node_id),
             term: metrics.current_term,
-            leader: metrics.current_leader.map(node_id),
+            leader: voting_leader(&metrics).filter(|_| !self.misses_leader()).map(node_id),
             last_log: cluster::LogIndex(metrics.last_log_index.unwrap_or(0)),
             committed: log_index(committed),
             applied: self.applied.borrow().index,
@@ -57,6 +57,7 @@ impl Member {
         }
         match self.metrics().state {
             ServerState::Learner => RaftState::Learner,
+            ServerState::Follower if self.misses_leader() => RaftState::Candidate,
             ServerState::Follower => RaftState::Follower,
             ServerState::Candidate => RaftState::Candidate,
             ServerState::Leader => RaftState::Leader,

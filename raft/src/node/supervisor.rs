@@ -11,6 +11,7 @@ use cluster::ddl_log::{DdlCommand, Token};
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState, Outcome};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::election::hold_elections;
 use super::member::Member;
 use super::pauses::Pauses;
 use super::reachable::stay_reachable;
@@ -34,7 +35,7 @@ struct Watch {
 }
 
 impl Member {
-    /// Starts the tasks that supervise the DDL lock, leases and members until [`Member::stop`].
+    /// Starts the tasks that supervise the DDL lock, leases, members and elections until [`Member::stop`].
     pub(super) fn start_supervision(self: &Arc<Self>, announcer: &Arc<Announcer>) {
         let renewing = tokio::spawn(renew_ddl_lock(self.clone()));
         let leading = tokio::spawn(supervise_members(self.clone(), announcer.clone()));
@@ -43,7 +44,8 @@ impl Member {
         let mut watchers = self.watchers.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let announcing = tokio::spawn(announce_server(self.clone()));
         let reachable = tokio::spawn(stay_reachable(self.clone(), announcer.clone()));
-        watchers.extend([renewing, leading, leasing, registering, announcing, reachable]);
+        let electing = tokio::spawn(hold_elections(self.clone()));
+        watchers.extend([renewing, leading, leasing, registering, announcing, reachable, electing]);
     }
 
     fn is_down(&self) -> bool {

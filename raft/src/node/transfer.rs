@@ -17,7 +17,7 @@ use super::Member;
 use crate::error::RaftError;
 use crate::local::Response;
 use crate::network::{Ask, Lane, PeerError, Reply, ask};
-use crate::type_config::{LogId, RaftMetrics, RaftNodeId, node_id, raft_id};
+use crate::type_config::{LogId, RaftMetrics, RaftNodeId, node_id, raft_id, voting_leader};
 
 /// How long a server that shuts down waits for its successor's election.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -50,9 +50,9 @@ impl Member {
         self.caught_up(raft_id(successor)).await?;
         let term = self.metrics().current_term;
         self.ask_successor(successor, Ask::StandForElection { term }).await?;
-        let is_over = |now: &RaftMetrics| now.current_term > term && now.current_leader.is_some();
+        let is_over = |now: &RaftMetrics| now.current_term > term && voting_leader(now).is_some();
         let mut news = self.raft.metrics();
-        let elected = news.wait_for(is_over).await.map(|now| now.current_leader);
+        let elected = news.wait_for(is_over).await.map(|now| voting_leader(&now));
         match elected.map_err(|_| self.stop_reason())? {
             Some(leader) => Ok(Response::Leader(node_id(leader))),
             None => Err(RaftError::NoLeader),
@@ -117,6 +117,7 @@ impl Member {
             return Err(RaftError::Unfit { node: Some(self.identity.node_id) });
         }
         self.successor_in.store(term + 1, Ordering::Relaxed);
+        self.postpone_election();
         self.raft.trigger().elect().await.map_err(RaftError::stopped)
     }
 

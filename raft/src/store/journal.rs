@@ -258,6 +258,12 @@ impl Journal {
         self.present().committed
     }
 
+    /// The last entry of the log, whether or not it is on disk yet.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        let present = self.present();
+        present.last.max(present.purged)
+    }
+
     pub(super) fn state(&self) -> LogState<TypeConfig> {
         let present = self.present();
         LogState { last_purged_log_id: present.purged, last_log_id: present.last }

@@ -80,6 +80,23 @@ fn a_follower_without_a_leader_answers_in_time() {
 }
 
 #[test]
+fn a_voter_that_returns_does_not_depose_the_leader() {
+    let stage = Stage::cluster(3);
+    let term = stage.node(1).status().term;
+    stage.net.cut_off(3);
+    eventually("node 3 misses its leader", || {
+        (stage.node(3).status().state == RaftState::Candidate).then_some(())
+    });
+    let (index, _) = stage.node(1).propose(activate(2)).expect("two of three go on");
+    stage.net.heal();
+    stage.agreed(&[1, 2, 3], index);
+    for number in [1, 2, 3] {
+        let status = stage.node(number).status();
+        assert_eq!((status.leader, status.term), (Some(NodeId(1)), term), "node {number}");
+    }
+}
+
+#[test]
 fn a_proposal_waits_for_the_next_leader() {
     let mut stage = Stage::cluster(3);
     let index = stage.node(2).confirm().expect("confirmed");

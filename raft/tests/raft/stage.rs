@@ -30,8 +30,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub fn timing() -> Timing {
     Timing {
         heartbeat: Duration::from_millis(150),
-        election_min: Duration::from_millis(1000),
-        election_max: Duration::from_millis(2000),
+        election: Duration::from_millis(3000),
+        leader_lease: Duration::from_millis(2000),
+        vote: Duration::from_millis(1000),
         proposal: Duration::from_secs(5),
         membership: Duration::from_secs(30),
         ..Timing::default()

@@ -180,23 +180,23 @@ fn resume_overruled_commit(
 
 #[test]
 fn a_commit_that_a_failover_has_lost_is_not_acknowledged() -> anyhow::Result<()> {
-    let (cluster, _) = cluster_of(3)?;
+    let (cluster, one) = cluster_of(3)?;
     // The keeper has just found that its node is not cut off.
     let keeper = Failpoint::arm(&cluster, "followers-of-3")?.reached()?;
     resume_overruled_commit(&cluster, keeper, &[(T, keys_on_node(&cluster, T, 3)?[0])])?;
-    ensure_changed(&cluster.session(1)?, T, &[])
+    ensure_changed(&one, T, &[])
 }
 
 #[test]
 fn a_commit_that_a_failover_has_lost_has_no_second_phase() -> anyhow::Result<()> {
-    let (cluster, _) = cluster_of(3)?;
+    let (cluster, one) = cluster_of(3)?;
     let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
     let recovery = pause_worker(&cluster.superuser(2)?, "recovery worker")?;
     let keeper = pause_worker(&cluster.superuser(3)?, "keeper")?;
     let resumed = resume_overruled_commit(&cluster, keeper, &[(T, own[0]), (T, other[0])]);
     drop(recovery);
     until(&cluster.session(2)?, "count(*) = 0 FROM pg_prepared_xacts")?;
-    ensure_changed(&cluster.session(1)?, T, &[]).and(resumed)
+    ensure_changed(&one, T, &[]).and(resumed)
 }
 
 /// Node 2 takes part with a partition that fails over and with one that waits for it.
