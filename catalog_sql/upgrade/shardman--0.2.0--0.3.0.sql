@@ -800,6 +800,20 @@ CREATE OR REPLACE FUNCTION shardman.local_schema() RETURNS jsonb
     END
     $$;
 
+-- Groups of servers that may fail together.
+CREATE FUNCTION shardman.set_zone(node integer, zone text, standby boolean DEFAULT false) RETURNS void
+    LANGUAGE c VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'set_zone_wrapper';
+COMMENT ON FUNCTION shardman.set_zone(integer, text, boolean) IS 'puts the server of a node, or its standby, into a zone, or with NULL into none; replicas and voters are spread over the zones';
+REVOKE ALL ON FUNCTION shardman.set_zone(integer, text, boolean) FROM PUBLIC;
+
+CREATE FUNCTION shardman.list_zones() RETURNS TABLE (node_id integer, zone text, standby_zone text)
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'list_zones_wrapper';
+COMMENT ON FUNCTION shardman.list_zones() IS 'internal: the rows of shardman.zones';
+
+CREATE VIEW shardman.zones AS SELECT * FROM shardman.list_zones();
+COMMENT ON VIEW shardman.zones IS 'the zone of each node, and that of its standby';
+GRANT SELECT ON shardman.zones TO PUBLIC;
+
 CREATE OR REPLACE FUNCTION shardman.local_health() RETURNS jsonb
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
@@ -840,6 +854,11 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
             SELECT FROM shardman.cmd_log
             WHERE cmd_type IN ('pin', 'rebalance', 'move', 'drain_node') AND (ended IS NULL OR ended > statement_timestamp() - interval '2 s')),
         witness AS (SELECT id FROM shardman.node WHERE state = 'witness'),
+        -- Empty unless a zone is set.
+        zone AS MATERIALIZED (
+            SELECT z.*, n.raft_role IN ('leader', 'voter') AS votes
+            FROM shardman.zones AS z JOIN shardman.nodes AS n ON n.id = z.node_id
+            WHERE EXISTS (SELECT FROM shardman.zones WHERE zone IS NOT NULL)),
         -- Asked for only if there is a difference.
         definition AS MATERIALIZED (
             SELECT n.node_id AS id, o.key AS object, o.value AS hash
@@ -919,6 +938,25 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
                  LEFT JOIN shardman.replicas AS r ON r.part_name = p.part_name AND r.in_sync
             GROUP BY p.part_name, p.rel, l.replicas HAVING count(r.node_id) < l.replicas
             UNION ALL
+            SELECT 'loss of a zone is survived', format('node %s has no zone', node_id) FROM zone WHERE zone IS NULL
+            UNION ALL
+            SELECT 'loss of a zone is survived', format('zone "%s" has %s of %s voters', zone, count(*), voters)
+            FROM zone, (SELECT count(*) AS voters FROM zone WHERE votes) AS v
+            WHERE votes AND zone IS NOT NULL GROUP BY zone, voters HAVING 2 * count(*) >= voters
+            UNION ALL
+            SELECT 'loss of a zone is survived',
+                   format('%s partitions on node %s have no replica or standby in sync outside of zone "%s"', count(*), z.node_id, z.zone)
+            FROM zone AS z JOIN shardman.parts AS p ON p.node_id = z.node_id
+            WHERE z.zone IS NOT NULL
+              AND NOT EXISTS (SELECT FROM shardman.standbys AS s WHERE s.node_id = z.node_id AND s.in_sync AND z.standby_zone <> z.zone)
+              AND p.part_name NOT IN (SELECT r.part_name FROM shardman.replicas AS r JOIN zone AS o ON o.node_id = r.node_id
+                                      WHERE r.in_sync AND o.zone <> z.zone)
+            GROUP BY z.node_id, z.zone
+            UNION ALL
+            -- A node with a standby in sync does not fail over to its replicas.
+            SELECT 'loss of a zone is survived', format('the standby of node %s is not known to be outside of zone "%s"', node_id, zone)
+            FROM zone JOIN shardman.standbys USING (node_id) WHERE zone IS NOT NULL AND (standby_zone <> zone) IS NOT TRUE
+            UNION ALL
             SELECT 'settings fit', format('node %s cannot prepare transactions: max_prepared_transactions is 0', id)
             FROM answer WHERE a->'settings'->>'max_prepared_transactions' = '0'
             UNION ALL
@@ -947,7 +985,7 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
                 'schema changes are applied', 'schema is the same', 'no old prepared transactions', 'indexes are valid',
                 'nothing is left over', 'partitions have a node', 'pinned partitions are in place', 'standbys are in sync',
                 'partitions have their replicas', 'settings fit', 'versions are the same', 'clocks agree',
-                'jobs go on']) WITH ORDINALITY AS c(name, position))
+                'jobs go on', 'loss of a zone is survived']) WITH ORDINALITY AS c(name, position))
         SELECT c.name, count(t.name) = 0, coalesce(string_agg(t.detail, '; ' ORDER BY t.detail), '')
         FROM checks AS c LEFT JOIN trouble AS t ON t.name = c.name
         GROUP BY c.position, c.name ORDER BY c.position

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cluster::lease::Leases;
 use cluster::restored_server::WalPosition;
 use cluster::txn::Incarnation;
 use cluster::{Credential, NodeId, SystemIdentifier};
@@ -110,9 +111,6 @@ pub struct Limits {
 
 /// Stands for a lease that depends on the cluster's size.
 const AUTO: u64 = u64::MAX;
-/// Fewer nodes have no majority without each of them: a lease would stop them all
-/// when one is lost.
-const LEAST_VOTERS: usize = 3;
 
 impl Default for Limits {
     fn default() -> Self {
@@ -121,32 +119,17 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// A member that the leader has not heard for this long is marked down; never if it is zero.
-    pub fn node_timeout(&self) -> Duration {
-        Duration::from_millis(self.node_timeout_ms.load(Ordering::Relaxed))
+    /// The times of leases and failovers, as they are now.
+    pub fn leases(&self) -> Leases {
+        let node_timeout = Duration::from_millis(self.node_timeout_ms.load(Ordering::Relaxed));
+        let lease_ms = self.lease_ms.load(Ordering::Relaxed);
+        Leases {
+            node_timeout,
+            setting: (lease_ms != AUTO).then(|| Duration::from_millis(lease_ms)),
+        }
     }
 
-    /// The shorter node timeout of a member that can fail over.
-    pub fn replaceable_node_timeout(&self) -> Duration {
-        self.node_timeout() * 3 / 5
-    }
-
-    /// How long a majority's confirmation stays valid with this many voters; `None` for no limit. It is shorter for a
-    /// node that can fail over.
-    pub fn lease(&self, voters: usize, is_replaceable: bool) -> Option<Duration> {
-        let node_timeout =
-            if is_replaceable { self.replaceable_node_timeout() } else { self.node_timeout() };
-        let lease = match self.lease_ms.load(Ordering::Relaxed) {
-            AUTO if voters < LEAST_VOTERS => Duration::ZERO,
-            // Over well before the others continue without the node.
-            AUTO => node_timeout * 3 / 5,
-            millis => Duration::from_millis(millis),
-        };
-        (!lease.is_zero()).then_some(lease)
-    }
-
-    /// Sets the lease: zero for no lease, `None` for three fifths of the time after which a node is marked down, if
-    /// there are three voters.
+    /// Changes [`Leases::setting`].
     pub fn set_lease(&self, lease: Option<Duration>) {
         let millis = lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(AUTO - 1));
         self.lease_ms.store(millis.unwrap_or(AUTO), Ordering::Relaxed);
@@ -156,28 +139,5 @@ impl Limits {
     pub fn set_node_timeout(&self, timeout: Duration) {
         let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         self.node_timeout_ms.store(millis, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lease_is_wanted_where_a_majority_outlasts_the_loss_of_a_node() {
-        let limits = Limits::default();
-        limits.set_node_timeout(Duration::from_secs(10));
-        limits.set_lease(None);
-        let seconds = |voters| limits.lease(voters, false).map(|lease| lease.as_secs());
-        assert_eq!([1, 2, 3, 5].map(seconds), [None, None, Some(6), Some(6)]);
-        let with_standby = limits.lease(3, true);
-        assert!(with_standby < Some(limits.replaceable_node_timeout()), "{with_standby:?}");
-        // Nobody continues without a node that is cut off.
-        limits.set_node_timeout(Duration::ZERO);
-        assert_eq!(limits.lease(3, false), None);
-        limits.set_lease(Some(Duration::from_secs(2)));
-        assert_eq!(limits.lease(1, false), Some(Duration::from_secs(2)));
-        limits.set_lease(Some(Duration::ZERO));
-        assert_eq!(limits.lease(3, false), None);
     }
 }

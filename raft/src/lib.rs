@@ -35,6 +35,6 @@ pub use local::{
     encode_request, encode_response, socket_path,
 };
 pub use network::{BoxFuture, PeerAddress, PeerConnection, PeerConnector, PostgresConnector};
-pub use node::{MAX_VOTERS, release_lease};
+pub use node::release_lease;
 pub use thread::{RaftThread, spawn};
 pub use timing::Timing;

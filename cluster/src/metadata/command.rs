@@ -166,6 +166,13 @@ pub enum MetadataCommand {
         /// PostgreSQL's major version.
         major: u32,
     },
+    /// Puts a node's server into a zone.
+    SetZone {
+        /// The node concerned.
+        node: NodeId,
+        /// The zone's name; `None` for no zone.
+        zone: Option<String>,
+    },
     /// All members can read entries of this version.
     RaiseVersion {
         /// The new version; ignored if the log has a later one.

@@ -43,7 +43,30 @@ pub enum RemovalObstacle {
     FailoverOf(NodeId),
 }
 
+/// What a statement that cannot reach a node may expect, the most hopeful last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outlook {
+    /// No failover is to come: the node cannot fail over, or has done so.
+    Settled,
+    /// The node has followers and counts as active: it answers again soon, or is marked down.
+    Undecided,
+    /// The node is down, and a follower is taking its place.
+    FailingOver,
+}
+
 impl Metadata {
+    /// What a statement that cannot reach the node may expect.
+    pub fn outlook(&self, id: NodeId) -> Outlook {
+        let is_promoted = self.accepted.contains_key(&id);
+        match self.is_down(id) {
+            true if self.is_replaceable(id) || self.is_failing_over(id) => Outlook::FailingOver,
+            // The server that has replaced the node's own accepts connections in a moment.
+            true if is_promoted => Outlook::Undecided,
+            false if self.has_followers(id) => Outlook::Undecided,
+            _ => Outlook::Settled,
+        }
+    }
+
     /// The outcome of the node's transactions, if it has failed over and has not been active since.
     pub fn failover_outcome(&self, id: NodeId) -> Option<&FailoverOutcome> {
         self.failover_outcomes.get(&id)

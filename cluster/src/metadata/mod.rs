@@ -14,10 +14,11 @@ mod sequence;
 mod standby;
 mod state;
 mod version;
+mod zones;
 
 pub use command::{MetadataCommand, Outcome, Refusal};
 pub use decided::Decided;
-pub use failover::{FailoverOutcome, RemovalObstacle};
+pub use failover::{FailoverOutcome, Outlook, RemovalObstacle};
 pub use node::{NodeRecord, NodeState};
 pub use replicas::{ReplicaCommand, ReplicaNodes};
 pub use restored::{Survivor, Unrestorable, restore};
@@ -25,3 +26,4 @@ pub use sequence::{Exhausted, SequenceBlock, SequenceBounds, SequencePosition};
 pub use standby::{Standby, StandbyCommand};
 pub use state::Metadata;
 pub use version::LogVersion;
+pub use zones::Zones;

@@ -25,6 +25,9 @@ pub struct Standby {
     /// The log version that the standby's library can read, as last reported by the node.
     #[serde(default = "first_with_standbys")]
     pub reads: LogVersion,
+    /// The zone of the standby's server, which becomes the node's with the promotion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 fn first_with_standbys() -> LogVersion {
@@ -44,6 +47,11 @@ pub enum StandbyCommand {
     },
     /// Removes the node's standby.
     Remove,
+    /// Puts the standby's server into a zone.
+    SetZone {
+        /// As in [`Standby::zone`].
+        zone: Option<String>,
+    },
     /// Reports whether the node's commits wait for the standby from now on.
     NoteSync {
         /// The incarnation of the node's server.
@@ -80,6 +88,11 @@ impl Metadata {
         &self.standbys
     }
 
+    /// Whether the node has a standby or replica nodes, in sync or not.
+    pub fn has_followers(&self, id: NodeId) -> bool {
+        self.standbys.contains_key(&id) || self.replica_nodes(id).is_some()
+    }
+
     /// Whether the node fails over to its standby automatically when it is down.
     pub fn has_standby_in_sync(&self, id: NodeId) -> bool {
         self.standbys.get(&id).is_some_and(|standby| standby.is_in_sync)
@@ -102,7 +115,11 @@ impl Metadata {
                     return Err(Refusal::AddressTaken { id });
                 }
                 let (is_in_sync, note, reads) = (false, 0, first_with_standbys());
-                self.standbys.insert(id, Standby { connstr, name, is_in_sync, note, reads });
+                self.standbys
+                    .insert(id, Standby { connstr, name, is_in_sync, note, reads, zone: None });
+            }
+            StandbyCommand::SetZone { zone } => {
+                self.standbys.get_mut(&id).ok_or(Refusal::NoStandby { id })?.zone = zone;
             }
             StandbyCommand::Remove => {
                 self.standbys.remove(&id).ok_or(Refusal::NoStandby { id })?;
@@ -148,6 +165,7 @@ impl Metadata {
             return Err(Refusal::EarlierIncarnation { id });
         }
         member.connstr.clone_from(&standby.connstr);
+        self.zones.set(id, standby.zone.clone());
         self.standbys.remove(&id);
         self.mark_replicas_out_of_sync(id);
         self.incarnations.insert(id, incarnation);
@@ -160,9 +178,11 @@ impl Metadata {
     /// changed.
     pub(super) fn mark_standby_out_of_sync(&mut self, id: NodeId) {
         let address = self.nodes.get(&id).map(|member| &member.connstr);
-        self.standbys.retain(|of, standby| *of != id || Some(&standby.connstr) != address);
-        if let Some(standby) = self.standbys.get_mut(&id) {
-            standby.is_in_sync = false;
+        let Some(standby) = self.standbys.get_mut(&id) else { return };
+        standby.is_in_sync = false;
+        if Some(&standby.connstr) == address {
+            self.zones.set(id, standby.zone.take());
+            self.standbys.remove(&id);
         }
     }
 }

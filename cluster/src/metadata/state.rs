@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::zones::Zones;
 use super::{
     Exhausted, FailoverOutcome, LogVersion, MetadataCommand, NodeRecord, NodeState, Outcome,
     Refusal, ReplicaNodes, SequenceBlock, SequenceBounds, SequencePosition, Standby,
@@ -63,6 +64,8 @@ pub struct Metadata {
     /// The failover outcome of each failed node, until it is active again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) failover_outcomes: BTreeMap<NodeId, FailoverOutcome>,
+    #[serde(default, skip_serializing_if = "Zones::is_empty")]
+    pub(super) zones: Zones,
     #[serde(default)]
     pub(super) ddl: DdlLog,
     pub(super) jobs: Jobs,
@@ -86,6 +89,7 @@ impl Default for Metadata {
             standbys: BTreeMap::new(),
             replica_nodes: BTreeMap::new(),
             failover_outcomes: BTreeMap::new(),
+            zones: Zones::default(),
             ddl: DdlLog::default(),
             jobs: Jobs::default(),
         }
@@ -234,6 +238,7 @@ impl Metadata {
             MetadataCommand::InEpoch(epoch, _) if epoch != self.epoch => Err(Refusal::OtherEpoch),
             MetadataCommand::InEpoch(_, command) => Ok(self.apply_command(*command)),
             MetadataCommand::SetAddress { node, connstr } => self.set_address(node, connstr),
+            MetadataCommand::SetZone { node, zone } => self.set_zone(node, zone),
             MetadataCommand::NoteStop { node, incarnation, written } => {
                 self.record_stop(node, incarnation, written)
             }
@@ -464,6 +469,7 @@ impl Metadata {
         self.nodes.remove(&id).ok_or(Refusal::UnknownNode { id })?;
         self.incarnations.remove(&id);
         self.majors.remove(&id);
+        self.zones.set(id, None);
         self.standbys.remove(&id);
         self.forget_replicas(id);
         self.forget_incarnation_end(id);

@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Metadata, MetadataCommand, ReplicaCommand};
+use super::{Metadata, MetadataCommand, ReplicaCommand, StandbyCommand};
 use crate::NodeId;
 use crate::ddl_log::DdlCommand;
 use crate::jobs::{JobCommand, JobKind};
@@ -101,6 +101,8 @@ impl MetadataCommand {
             },
             MetadataCommand::Job(_) => LogVersion(1),
             MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_), .. }
+            | MetadataCommand::Standby { command: StandbyCommand::SetZone { .. }, .. }
+            | MetadataCommand::SetZone { .. }
             | MetadataCommand::AdvanceEpoch { .. }
             | MetadataCommand::InEpoch(..) => LogVersion(3),
             MetadataCommand::AddWitness { .. }
@@ -131,7 +133,6 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::SystemIdentifier;
-    use crate::metadata::StandbyCommand;
     use crate::metadata::founded::founded;
 
     /// A cluster of nodes 1 and 2.

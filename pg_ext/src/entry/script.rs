@@ -27,6 +27,7 @@ sql_files! {
     "../../../catalog_sql/schema/coming_from_pg_paxos.sql" as "coming_from_pg_paxos" requires ["coming_from_pg_zlog"];
     "../../../catalog_sql/schema/advisory.sql" as "advisory" requires ["replicated"];
     "../../../catalog_sql/schema/standbys.sql" as "standbys" requires ["views"];
+    "../../../catalog_sql/schema/zones.sql" as "zones" requires ["views"];
     "../../../catalog_sql/schema/sequences.sql" as "sequences" requires ["views"];
     "../../../catalog_sql/schema/repair.sql" as "repair" requires ["sequences"];
     "../../../catalog_sql/schema/coming_from_servers.sql" as "coming_from_servers" requires ["views"];
@@ -34,7 +35,7 @@ sql_files! {
     "../../../catalog_sql/schema/moves.sql" as "moves" requires ["jobs"];
     "../../../catalog_sql/schema/replicas.sql" as "replicas" requires ["moves", "standbys"];
     "../../../catalog_sql/schema/health.sql" as "health"
-        requires ["jobs", "moves", "replicas", "replicated", "row_logs", "standbys"];
+        requires ["jobs", "moves", "replicas", "replicated", "row_logs", "standbys", "zones"];
     "../../../catalog_sql/schema/statistics.sql" as "statistics" requires ["health"];
     "../../../catalog_sql/schema/schemas.sql" as "schemas" requires ["statistics"];
     "../../../catalog_sql/schema/columns.sql" as "columns" requires ["advisory", "repair", "row_logs", "statistics"];

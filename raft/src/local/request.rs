@@ -68,8 +68,8 @@ pub enum Request {
     /// appended, `OutcomeUnknown` if it may have been.
     Propose(MetadataCommand),
     /// Makes a node that has adopted its identity receive the log, waits until
-    /// it has caught up, and makes it a voter while there are fewer than
-    /// [`crate::MAX_VOTERS`]. May be repeated. Answers [`Response::Done`]. After
+    /// it has caught up, and makes it a voter if
+    /// [`cluster::next_voter_change`] wants one. May be repeated. Answers [`Response::Done`]. After
     /// a `Timeout` the node is still a learner or may become one: repeat, or
     /// `RemoveMember`.
     AddMember {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::metadata::{NodeRecord, NodeState};
-use cluster::{LogMember, NodeId, VoterChange, next_voter_change};
+use cluster::{FEW_VOTERS, LogMember, NodeId, VoterChange, next_voter_change};
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError as OpenraftError};
 use openraft::{BasicNode, ChangeMembers, Membership};
 
@@ -13,14 +13,6 @@ use super::Member;
 use crate::error::RaftError;
 use crate::local::Response;
 use crate::type_config::{RaftMetrics, RaftNodeId, node_id, raft_id};
-
-/// The maximum number of voters. One of three may fail, and a learner replaces one that is removed or down.
-///
-/// Not more: openraft 0.9 counts acknowledgements wrongly as soon as a quorum takes
-/// more than one voter beside the slowest two (its issue 1802, mended for 0.10). With
-/// four or five voters it takes for committed what two have, or commits no more once a
-/// voter has died at the wrong moment.
-pub const MAX_VOTERS: usize = 3;
 
 /// Entries that a member may lack and still be made a voter, or the leader.
 const CAUGHT_UP_WITHIN: u64 = 16;
@@ -39,9 +31,10 @@ impl Member {
         }
         self.caught_up(id).await?;
         let voters: BTreeSet<_> = self.members().voter_ids().collect();
-        if voters.len() < MAX_VOTERS && !voters.contains(&id) {
+        if voters.len() < FEW_VOTERS && !voters.contains(&id) {
             self.change(ChangeMembers::AddVoterIds([id].into()), true).await?;
         }
+        self.improve_voters(None).await?;
         Ok(Response::Done)
     }
 
@@ -65,7 +58,6 @@ impl Member {
         } else if members.get_node(&id).is_some() {
             self.change(ChangeMembers::RemoveNodes([id].into()), true).await?;
         }
-        // One after the other, so that no more than MAX_VOTERS take part at any time.
         if self.check_leading().is_ok() {
             self.improve_voters(Some(node)).await?;
         }
@@ -93,13 +85,11 @@ impl Member {
         }
     }
 
-    /// Fills places among the voters that are free because the leader left with one, or
-    /// because no learner was near enough when it became free, and gives those of voters
-    /// that are down to learners.
+    /// Changes the voters after members have come, gone, caught up or changed their zones.
     pub(super) async fn reconcile_voters(&self) {
         // An earlier leader may have left a change half-way: both groups vote then.
         let is_settled = self.members().get_joint_config().len() <= 1;
-        if is_settled && next_voter_change(&self.log_members(), MAX_VOTERS).is_none() {
+        if is_settled && self.next_voter_change(None).is_none() {
             return;
         }
         // A change of the membership that is in progress takes care of this.
@@ -110,13 +100,10 @@ impl Member {
         }
     }
 
-    /// Changes one voter after the other, until all places are taken by members that are
-    /// up, as far as there are such. One that is `leaving` takes none.
+    /// Changes one voter after the other, as [`next_voter_change`] says. A member that is `leaving` gets no vote.
     async fn improve_voters(&self, leaving: Option<NodeId>) -> Result<(), RaftError> {
         loop {
-            let mut members = self.log_members();
-            members.retain(|member| member.votes || Some(member.id) != leaving);
-            match next_voter_change(&members, MAX_VOTERS) {
+            match self.next_voter_change(leaving) {
                 None => return Ok(()),
                 Some(VoterChange::Promote(learner)) => {
                     let learner = [raft_id(learner)].into();
@@ -130,6 +117,13 @@ impl Member {
                 }
             }
         }
+    }
+
+    fn next_voter_change(&self, leaving: Option<NodeId>) -> Option<VoterChange> {
+        let mut members = self.log_members();
+        members.retain(|member| member.votes || Some(member.id) != leaving);
+        let metadata = self.applied.borrow().metadata.clone();
+        next_voter_change(&members, self.identity.node_id, metadata.zones(), metadata.version())
     }
 
     /// Finishes a change of voters that an earlier leader left half-way.
@@ -179,7 +173,7 @@ impl Member {
     pub(super) fn voters_wanted(&self) -> usize {
         let members = self.members();
         let (voters, all) = (members.voter_ids().count(), members.nodes().count());
-        if all > MAX_VOTERS { MAX_VOTERS } else { voters }
+        if all > FEW_VOTERS { voters.max(FEW_VOTERS) } else { voters }
     }
 
     pub(super) fn members(&self) -> Membership<RaftNodeId, BasicNode> {

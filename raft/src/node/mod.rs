@@ -20,6 +20,5 @@ mod supervisor;
 mod transfer;
 
 pub(crate) use member::Member;
-pub use membership::MAX_VOTERS;
 pub(crate) use service::Service;
 pub use transfer::release_lease;

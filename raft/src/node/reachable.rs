@@ -59,32 +59,30 @@ impl Member {
         *self.called.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long a healthy leader goes without a call: followers renew their leases four times as
+    /// How long a healthy leader goes without a call: followers renew their leases more than four times as
     /// often as these run out.
     fn longest_quiet(&self) -> Duration {
         let metadata = self.applied.borrow().metadata.clone();
-        let has_short_lease = metadata.nodes().any(|node| {
-            node.id != self.identity.node_id
-                && (metadata.standby_of(node.id).is_some()
-                    || metadata.replica_nodes(node.id).is_some())
-        });
-        let lease = self.server.limits.lease(self.voters_wanted(), has_short_lease);
+        let has_short_lease = metadata
+            .nodes()
+            .any(|node| node.id != self.identity.node_id && metadata.has_followers(node.id));
+        let lease = self.server.limits.leases().length(self.voters_wanted(), has_short_lease);
         lease.map_or(QUIET_WITHOUT_LEASES, |lease| lease / 4 + 2 * TICK)
     }
 
     /// Asks another voter to call back, and returns that voter if it has tried in vain.
     ///
-    /// Returns none unless all other voters are alive and form a majority: a successor must be
+    /// Returns none unless the other voters that are alive form a majority: a successor must be
     /// elected without this node's vote.
     async fn voter_that_cannot_call(&self) -> Option<NodeId> {
         let members = self.members();
         let is_other = |id: &u64| node_id(*id) != self.identity.node_id;
-        let others: Vec<_> = members.voter_ids().filter(is_other).collect();
         let is_alive = |id: &u64| {
             let heard = self.peers.last_heard(node_id(*id));
             heard.is_some_and(|heard| heard.elapsed() < self.timing.vote)
         };
-        if others.len() < 2 || !others.iter().all(is_alive) {
+        let others: Vec<_> = members.voter_ids().filter(is_other).filter(is_alive).collect();
+        if 2 * others.len() <= members.voter_ids().count() {
             return None;
         }
         let peer = (node_id(others[0]), members.get_node(&others[0])?.addr.as_str());

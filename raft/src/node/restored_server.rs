@@ -119,7 +119,7 @@ impl Member {
         // nodes are never marked down there is no lease.
         let metadata = self.applied.borrow().metadata.clone();
         let may_serve = record.state == NodeState::Active && !metadata.has_stopped(node);
-        let is_marked_down = !self.server.limits.node_timeout().is_zero();
+        let is_marked_down = !self.server.limits.leases().node_timeout.is_zero();
         if may_serve && is_marked_down && metadata.lacks(&claim).is_none() {
             return Err(RaftError::Unrecognised { node });
         }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant as StdInstant};
 
 use cluster::NodeId;
 use cluster::ddl_log::{DdlCommand, Token};
+use cluster::lease::Silence;
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState, Outcome};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -54,10 +55,10 @@ impl Member {
         own.is_some_and(|own| own.state == NodeState::Down)
     }
 
-    /// Whether this node may fail over when it is silent.
-    fn is_replaceable(&self) -> bool {
-        let (node, metadata) = (self.identity.node_id, self.applied.borrow().metadata.clone());
-        metadata.standby_of(node).is_some() || metadata.replica_nodes(node).is_some()
+    /// The length of this node's next lease; `None` if it needs none.
+    fn lease(&self) -> Option<Duration> {
+        let has_followers = self.applied.borrow().metadata.has_followers(self.identity.node_id);
+        self.server.limits.leases().length(self.voters_wanted(), has_followers)
     }
 
     async fn propose(&self, command: MetadataCommand) -> Result<Outcome, RaftError> {
@@ -158,8 +159,7 @@ async fn announce_server(member: Arc<Member>) {
 async fn maintain_lease(member: Arc<Member>) {
     loop {
         let voters = member.voters_wanted();
-        let lease = member.server.limits.lease(voters, member.is_replaceable());
-        let Some(lease) = lease.filter(|_| voters > 0) else {
+        let Some(lease) = member.lease().filter(|_| voters > 0) else {
             if voters > 0 {
                 (member.server.renew_lease)(None);
             }
@@ -168,8 +168,11 @@ async fn maintain_lease(member: Arc<Member>) {
         };
         let (asked, deadline) = (StdInstant::now(), Instant::now() + lease);
         if member.confirm(deadline).await.is_ok() && !member.is_down() {
+            // The node may have got followers by what was decided meanwhile.
+            let lease = member.lease().map_or(lease, |now| now.min(lease));
             (member.server.renew_lease)(Some(asked + lease));
-            tokio::time::sleep((lease / 4).max(TICK)).await;
+            // What is left of the lease at any time has to outlast an election.
+            tokio::time::sleep_until((asked + (lease / 6).max(TICK)).into()).await;
         } else {
             // Retry soon: clients wait for the lease.
             tokio::time::sleep(TICK).await;
@@ -183,6 +186,7 @@ async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
     let mut watch: Option<Watch> = None;
     let mut pauses = Pauses::default();
     let mut last_check = StdInstant::now();
+    let mut with_followers = HashMap::new();
     loop {
         ticks.tick().await;
         let now = StdInstant::now();
@@ -194,6 +198,7 @@ async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
         let listened = if watch.is_some() && !is_leading { Duration::ZERO } else { TICK };
         pauses.record(now, now.duration_since(last_check).saturating_sub(listened));
         last_check = now;
+        note_followers(&mut with_followers, &member.applied.borrow().metadata, now);
         if !is_leading {
             continue;
         }
@@ -206,7 +211,7 @@ async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
             active: HashMap::new(),
         });
         let Applied { metadata, .. } = member.applied.borrow().clone();
-        for command in watch.check(&member, &metadata, &pauses, now) {
+        for command in watch.check(&member, &metadata, &pauses, &with_followers, now) {
             if let MetadataCommand::MarkDown { node } = &command {
                 let message =
                     format!("node {node} has been silent for too long: it is marked down");
@@ -219,12 +224,21 @@ async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
     }
 }
 
+/// Records since when each node is known to have followers.
+fn note_followers(since: &mut HashMap<NodeId, StdInstant>, metadata: &Metadata, now: StdInstant) {
+    since.retain(|node, _| metadata.has_followers(*node));
+    for node in metadata.nodes().filter(|node| metadata.has_followers(node.id)) {
+        since.entry(node.id).or_insert(now);
+    }
+}
+
 impl Watch {
     fn check(
         &mut self,
         member: &Member,
         metadata: &Metadata,
         pauses: &Pauses,
+        with_followers: &HashMap<NodeId, StdInstant>,
         now: StdInstant,
     ) -> Vec<MetadataCommand> {
         let mut commands = Vec::new();
@@ -245,9 +259,7 @@ impl Watch {
         if let Some(to) = readable.filter(|to| *to > metadata.version()) {
             commands.push(MetadataCommand::RaiseVersion { to });
         }
-        let limits = &member.server.limits;
-        let timeout = limits.node_timeout();
-        let lease = limits.lease(member.voters_wanted(), true).unwrap_or(timeout);
+        let (leases, voters) = (member.server.limits.leases(), member.voters_wanted());
         for node in metadata.nodes() {
             if node.state != NodeState::Active || node.id == member.identity.node_id {
                 self.active.remove(&node.id);
@@ -255,16 +267,13 @@ impl Watch {
             }
             let active_since = *self.active.entry(node.id).or_insert(now);
             let heard = member.peers.last_heard(node.id).unwrap_or(active_since);
-            let last = heard.max(active_since).max(self.since);
-            let is_lost = if metadata.is_replaceable(node.id) {
-                // Its silence counts from before this node led, as far as no earlier leader
-                // can have confirmed a lease that still runs.
-                pauses.silence(heard, now) > limits.replaceable_node_timeout()
-                    && pauses.silence(last, now) > lease
-            } else {
-                pauses.silence(last, now) > timeout
+            let silence = Silence {
+                since_heard: pauses.silence(heard, now),
+                since_granted: pauses.silence(heard.max(active_since).max(self.since), now),
+                with_followers: with_followers.get(&node.id).map_or(Duration::ZERO, |at| now - *at),
+                can_fail_over: metadata.is_replaceable(node.id),
             };
-            if !timeout.is_zero() && is_lost {
+            if leases.is_lost(silence, voters, metadata.version()) {
                 commands.push(MetadataCommand::MarkDown { node: node.id });
             }
         }

@@ -115,32 +115,52 @@ fn mark_down(stage: &Stage, by: u32, node: u32) -> LogIndex {
     stage.node(by).propose(down).expect("committed").0
 }
 
-fn voters_are(stage: &Stage, seen_by: u32, voters: [u32; 3]) {
+fn voters_are(stage: &Stage, seen_by: u32, voters: &[u32]) {
+    let voters: Vec<_> = voters.iter().copied().map(NodeId).collect();
     eventually(&format!("{voters:?} vote"), || {
-        (stage.node(seen_by).status().voters == voters.map(NodeId)).then_some(())
+        (stage.node(seen_by).status().voters == voters).then_some(())
     });
 }
 
 #[test]
-fn learners_take_the_places_of_voters_that_die_one_after_the_other() {
+fn five_voters_survive_the_loss_of_two_at_once_and_then_of_a_third() {
     let mut stage = Stage::cluster(5);
-    // The leader first: whoever follows it has to see to the place.
     assert_eq!(stage.leader_among(&[1, 2, 3]), 1);
-    stage.node_mut(1).stop();
+    stage.net.cut_off(1);
+    stage.net.cut_off(2);
     mark_down(&stage, 5, 1);
-    voters_are(&stage, 5, [2, 3, 4]);
+    mark_down(&stage, 5, 2);
+    voters_are(&stage, 5, &[3, 4, 5]);
 
     stage.node_mut(3).stop();
-    mark_down(&stage, 5, 3);
-    voters_are(&stage, 5, [2, 4, 5]);
-    let (index, _) = stage.node(4).propose(activate(4)).expect("three of five go on");
-
-    // Those who come back learn.
-    stage.node_mut(1).start();
+    let (index, _) = eventually("two of five go on", || stage.node(4).propose(activate(4)).ok());
+    stage.net.heal();
     stage.node_mut(3).start();
     stage.agreed(&[1, 2, 3, 4, 5], index);
-    let status = stage.node(2).status();
-    assert_eq!(status.learners, [1, 3].map(NodeId));
+}
+
+#[test]
+fn a_learner_takes_the_place_of_a_voter_that_is_down() {
+    let mut stage = Stage::cluster(4);
+    // The leader: whoever follows it has to see to the place.
+    assert_eq!(stage.leader_among(&[1, 2, 3]), 1);
+    stage.node_mut(1).stop();
+    let index = mark_down(&stage, 4, 1);
+    voters_are(&stage, 4, &[2, 3, 4]);
+
+    stage.node_mut(1).start();
+    stage.agreed(&[1, 2, 3, 4], index);
+    assert_eq!(stage.node(2).status().learners, [NodeId(1)]);
+}
+
+#[test]
+fn voters_move_to_different_zones() {
+    let stage = Stage::cluster(4);
+    for node in [1, 2].map(NodeId) {
+        let zone = Some("east".to_owned());
+        stage.node(3).propose(MetadataCommand::SetZone { node, zone }).expect("committed");
+    }
+    voters_are(&stage, 1, &[1, 3, 4]);
 }
 
 #[test]

@@ -76,25 +76,26 @@ fn everything_is_found_after_a_restart_of_all() {
 }
 
 #[test]
-fn only_three_vote_and_a_learner_follows_a_voter_that_leaves() {
-    let stage = Stage::cluster(6);
+fn five_vote_and_a_learner_follows_a_voter_that_leaves() {
+    let stage = Stage::cluster(7);
     let status = stage.node(1).status();
-    assert_eq!((status.voters, status.learners), (ids(1..=3), ids(4..=6)));
-    assert_eq!(stage.node(6).status().state, RaftState::Learner);
+    assert_eq!((status.voters, status.learners), (ids(1..=5), ids([6, 7])));
+    assert_eq!(stage.node(7).status().state, RaftState::Learner);
 
-    stage.node(6).done(Request::RemoveMember { node: NodeId(3) });
+    stage.node(7).done(Request::RemoveMember { node: NodeId(3) });
     let status = stage.node(1).status();
-    assert_eq!((status.voters, status.learners), (ids([1, 2, 4]), ids([5, 6])));
-    stage.node(4).done(Request::RemoveMember { node: NodeId(6) });
-    assert_eq!(stage.node(1).status().learners, ids([5]));
+    assert_eq!((status.voters, status.learners), (ids([1, 2, 4, 5, 6]), ids([7])));
+    stage.node(4).done(Request::RemoveMember { node: NodeId(7) });
+    assert_eq!(stage.node(1).status().learners, ids([]));
     // What is gone counts as removed.
-    stage.node(1).done(Request::RemoveMember { node: NodeId(6) });
-    // The leader takes its place with it; the next one fills it.
-    assert_eq!(stage.leader_among(&[1, 2, 4, 5]), 1);
+    stage.node(1).done(Request::RemoveMember { node: NodeId(7) });
+    // The leader leaves four members, and the next one dismisses the fourth voter.
+    assert_eq!(stage.leader_among(&[1, 2, 4, 5, 6]), 1);
     stage.node(2).done(Request::RemoveMember { node: NodeId(1) });
-    let leader = stage.leader_among(&[2, 4, 5]);
-    eventually("the last learner votes", || {
-        (stage.node(leader).status().voters == ids([2, 4, 5])).then_some(())
+    let leader = stage.leader_among(&[2, 4, 5, 6]);
+    eventually("three members vote", || {
+        let status = stage.node(leader).status();
+        ((status.voters.len(), status.learners.len()) == (3, 1)).then_some(())
     });
 
     stage.node(3).done(Request::Leave { cluster_id: cluster_id() });

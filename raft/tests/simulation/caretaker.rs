@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster::metadata::{Metadata, MetadataCommand, NodeState};
+use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState};
 use cluster::{LogMember, NodeId, VoterChange, next_voter_change};
 use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};
 
 use crate::runtime::{Raft, millis, percent};
-use crate::world::{VOTERS, World};
+use crate::world::World;
 
 /// For one change of the membership.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,10 @@ pub async fn act(world: World) {
         for (node, raft) in world.leaders() {
             let metadata = world.applied_by(node);
             mark(&world, node, &metadata).await;
-            if let Some(change) = next_voter_change(&members(&raft, node, &metadata), VOTERS) {
+            let (members, zones) = (members(&raft, node, &metadata), metadata.zones());
+            if let Some(change) =
+                next_voter_change(&members, node_id(node), zones, LogVersion::OURS)
+            {
                 change_voters(&raft, change).await;
             }
         }

@@ -10,7 +10,7 @@ use cluster::LogLimits;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
 use cluster::txn::Incarnation as ServerIncarnation;
-use cluster::{ClusterId, NodeId, SystemIdentifier};
+use cluster::{ClusterId, FEW_VOTERS, NodeId, SystemIdentifier};
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,8 +26,6 @@ const LIFETIME: Duration = Duration::from_secs(30);
 /// For everything to come right after that.
 const RECOVERY: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 3;
-/// The others learn.
-pub const VOTERS: usize = raft::MAX_VOTERS;
 
 pub struct Inner {
     pub size: u64,
@@ -76,10 +74,10 @@ impl World {
             self.start(node, 1).await;
         }
         let member = |node| (node, BasicNode::new(address(node)));
-        let voters: BTreeMap<_, _> = (1..=VOTERS as u64).map(member).collect();
+        let voters: BTreeMap<_, _> = (1..=FEW_VOTERS as u64).map(member).collect();
         self.raft(1).initialize(voters).await.expect("a new cluster");
         self.found().await;
-        for (node, place) in (1 + VOTERS as u64..=self.size).map(member) {
+        for (node, place) in (1 + FEW_VOTERS as u64..=self.size).map(member) {
             while !self.add_learner(node, &place).await {}
         }
         let mut clients: Vec<_> =

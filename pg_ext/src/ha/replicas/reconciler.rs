@@ -144,11 +144,11 @@ impl Reconciler {
         }
         let active = registry.members().iter().filter(|member| member.is_active);
         let active: Vec<_> = active.map(|member| member.id).collect();
-        let missing = missing(&all, &active).into_iter();
+        let missing = missing(&all, &active, metadata.zones()).into_iter();
         let missing = missing.map(|it| Ok((it, part_name(it.group, it.partition)?)));
         Ok(Due {
             missing: missing.collect::<Result<_, Report>>()?,
-            surplus: surplus(&all, &active, |source, node| {
+            surplus: surplus(&all, &active, metadata.zones(), |source, node| {
                 metadata.in_sync_replica_nodes(source).contains(&node)
             }),
         })

@@ -9,6 +9,7 @@ mod join_resume;
 mod leave;
 mod restore;
 mod sql;
+mod zones;
 
 pub use create::already_member;
 pub use join::join_cluster;

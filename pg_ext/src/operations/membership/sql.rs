@@ -233,7 +233,7 @@ fn check_member(cluster_id: &str, node_id: i32, system_identifier: i64) -> i32 {
 }
 
 /// Converts an argument to a node id. A negative number becomes 0, which no node has.
-fn node_id(number: i32) -> NodeId {
+pub(super) fn node_id(number: i32) -> NodeId {
     NodeId(u32::try_from(number).unwrap_or(0))
 }
 
