@@ -73,7 +73,8 @@ impl Kind for Redistribute {
                 let mut are_replicas_coming = true;
                 if !is_over {
                     transaction::in_transaction(|| online.check_shape(&shape))?;
-                    are_replicas_coming = self.wait_until_in_sync(driving, &online, false)?;
+                    are_replicas_coming =
+                        self.wait_until_in_sync(driving, &online, Some(&shape))?;
                     if driving.ending().is_some() {
                         return Ok(Next::Again);
                     }
@@ -88,7 +89,7 @@ impl Kind for Redistribute {
                 keys.iter().try_for_each(ForeignKey::validate)?;
                 // The cutover drops replicas that cannot follow one of its statements.
                 let has_replicas =
-                    are_replicas_coming && self.wait_until_in_sync(driving, &online, true)?;
+                    are_replicas_coming && self.wait_until_in_sync(driving, &online, None)?;
                 return Ok(Next::Finished(match has_replicas {
                     true => String::new(),
                     false => format!(
@@ -174,12 +175,12 @@ impl Redistribute {
     }
 
     /// Waits until the new tables have their replicas. False if some cannot be made, or the job is
-    /// canceled.
+    /// canceled. Before the cutover the old tables have to keep their `shape`.
     fn wait_until_in_sync(
         &self,
         driving: &mut JobDriver,
         online: &Online<'_>,
-        is_switched: bool,
+        shape: Option<&str>,
     ) -> Result<bool, Report> {
         // An ordinary table has no replicas to lose.
         if matches!(self.0.table, Present::Ordinary(..)) {
@@ -187,7 +188,10 @@ impl Redistribute {
         }
         let (mut wait, mut counted) = (ReplicaWait::default(), Instant::now());
         loop {
-            let missing = transaction::in_transaction(|| online.missing_replicas(is_switched))?;
+            let missing = transaction::in_transaction(|| {
+                shape.map_or(Ok(()), |shape| online.check_shape(shape))?;
+                online.missing_replicas(shape.is_none())
+            })?;
             if missing == 0 {
                 return driving.set_message("").map(|()| true);
             }
