@@ -26,6 +26,7 @@ pub mod privileges;
 pub mod query;
 pub mod random;
 pub mod relation;
+pub mod restart;
 pub mod routing;
 pub mod rows;
 pub mod session;

@@ -53,6 +53,8 @@ lookups! {
     multirange_range -> Oid = get_multirange_range;
     /// Whether a collation is deterministic. Raises an error if there is no such collation.
     is_deterministic -> bool = get_collation_isdeterministic;
+    /// A function's `PROVOLATILE_…`. Raises an error if there is no such function.
+    volatility -> u8 = func_volatile;
     /// A function's schema; invalid if there is no such function.
     function_schema -> Oid = get_func_namespace;
 }

@@ -29,6 +29,7 @@ wait_events! {
     ConnectionSlot: "Waiting for a pooled session or a free connection on another node.",
     DdlApply: "Waiting for a prepared part of a schema change to be resolved.",
     DdlLock: "Waiting for the cluster's DDL lock.",
+    Failover: "Waiting for another node to fail over or to return, before the statement runs again.",
     FollowerFlush: "Waiting for the standby and the replicas to confirm this node's commits.",
     Job: "Waiting for the next attempt at a step of a job.",
     MetadataLog: "Waiting for an answer or a new entry of the metadata log.",

@@ -31,6 +31,7 @@ static MOVE_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300);
 static MOVE_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
 static LEASE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static NODE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
+static FAILOVER_WAIT: GucSetting<i32> = GucSetting::<i32>::new(15_000);
 static NUM_PARTS: GucSetting<i32> = GucSetting::<i32>::new(24);
 static READ_REPLICAS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static REPLICA_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300);
@@ -152,6 +153,11 @@ pub fn max_running_jobs() -> usize {
 /// How many moves of a rebalancing may go on at the same time.
 pub fn max_parallel_moves() -> usize {
     usize::try_from(MAX_PARALLEL_MOVES.get()).unwrap_or(1)
+}
+
+/// How long a statement waits for a failover instead of failing.
+pub fn failover_wait() -> Duration {
+    Duration::from_millis(FAILOVER_WAIT.get().unsigned_abs().into())
 }
 
 /// How long the switch of a move waits for each lock, in milliseconds.
@@ -344,9 +350,19 @@ pub fn define() {
         GucFlags::UNIT_KB,
     );
     GucRegistry::define_int_guc(
+        c"shardman.failover_wait",
+        c"Sets how long the first statement of a transaction waits for a failover instead of failing.",
+        c"It applies when a node with replicas or a standby cannot be reached. 0 has the statement fail at once.",
+        &FAILOVER_WAIT,
+        0,
+        i32::MAX,
+        GucContext::Userset,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_int_guc(
         c"shardman.lease_timeout",
         c"Sets how long a node that is cut off from the majority serves sharded and replicated tables.",
-        c"Longer than the loss of a leader takes to be mended (about 3 s), and shorter than shardman.node_timeout. -1 is three fifths of that in a cluster of three voters, and 0 in a smaller one, which has no majority without each of its nodes. 0 lets a node that is cut off go on reading and writing what it can reach.",
+        c"Longer than the election of a leader takes (about 2 s), and shorter than shardman.node_timeout. -1 is three fifths of the time after which the node is marked down in a cluster of three or more voters, and 0 in a smaller one, which has no majority without each of its nodes. 0 lets a node that is cut off go on reading and writing what it can reach.",
         &LEASE_TIMEOUT,
         -1,
         i32::MAX,
@@ -356,7 +372,7 @@ pub fn define() {
     GucRegistry::define_int_guc(
         c"shardman.node_timeout",
         c"Sets how long a node may be silent before it is marked down.",
-        c"The leader of the metadata log counts. Schema changes go on without a node that is down, as far as they depend on no rows; it applies them when it is back. 0 marks no node down.",
+        c"The leader of the metadata log counts. Schema changes go on without a node that is down, as far as they depend on no rows; it applies them when it is back. A node that can fail over is marked down after two fifths of this time. 0 marks no node down.",
         &NODE_TIMEOUT,
         0,
         i32::MAX,

@@ -72,6 +72,8 @@ pub const OUTCOME_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub const RECOVERY_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a node checks for transactions that block a running failover.
 pub const FAILOVER_UNBLOCK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a statement that waits for a failover checks the metadata log.
+pub const FAILOVER_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node waits for its followers before it reports an earlier commit to other nodes.
 pub const FOLLOWER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a process that is not committing checks how far this node's followers have flushed.

@@ -10,6 +10,7 @@ use anyhow::{Context, bail};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_postgres::error::DbError;
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Client, NoTls, SimpleQueryMessage};
 
 const CONNECT_BOUND: Duration = Duration::from_secs(10);
@@ -125,6 +126,17 @@ impl Session {
     pub fn integer(&self, sql: &str) -> anyhow::Result<i64> {
         let value = self.value(sql)?;
         value.parse().with_context(|| format!("\"{value}\" is no integer, from: {sql}"))
+    }
+
+    /// The first column of a prepared statement's rows. That column and the parameters are of type `integer`.
+    pub fn integers_with(&self, sql: &str, parameters: &[i32]) -> anyhow::Result<Vec<i32>> {
+        let parameters: Vec<_> = parameters.iter().map(|it| it as &(dyn ToSql + Sync)).collect();
+        let query = async {
+            tokio::time::timeout(STATEMENT_BOUND, self.client.query(sql, &parameters)).await
+        };
+        let rows =
+            self.runtime.block_on(query).with_context(|| format!("no answer to: {sql}"))??;
+        rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
     }
 
     /// The error that `sql` ends in; an error itself if it succeeds or the

@@ -217,11 +217,11 @@ impl Slot {
                     session.forget_transaction();
                     reply
                 }
-                (Err(reason), Autocommit::Read) => {
-                    Err(Error::ConnectionLost { node: session.name.to_string(), reason })
-                }
-                (Err(reason), Autocommit::Write) => {
+                (Err(reason), Autocommit::Write) if !session.connection.has_dropped_writes() => {
                     Err(Error::OutcomeUnknown { node: session.name.to_string(), reason })
+                }
+                (Err(reason), _) => {
+                    Err(Error::ConnectionLost { node: session.name.to_string(), reason })
                 }
             };
             (notices, session.name.clone(), outcome)

@@ -50,8 +50,8 @@ pub(crate) use properties::OutputStyle;
 pub use properties::{
     COORDINATOR_FIRES_TRIGGERS, OWN_STYLES, POSTPONING_STATEMENT, UNCHECKED_SETTINGS,
 };
-pub use registry::node_participants;
 pub(crate) use registry::{acquire, announce, open_announced, slots};
+pub use registry::{node_participants, take_lost_nodes};
 pub use session::{BEGAN, RESERVED};
 pub(crate) use session::{Request, Session};
 pub(crate) use slot::Slot;

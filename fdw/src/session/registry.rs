@@ -5,6 +5,7 @@ use std::mem::ManuallyDrop;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use cluster::NodeId;
 use pg::interrupts::check_for_interrupts;
 use pg::wait::WaitEvent;
 use pg::{Error, transaction};
@@ -48,12 +49,28 @@ pub fn node_participants() -> usize {
     participants().iter().filter(|slot| matches!(slot.target, Target::Node(_))).count()
 }
 
+/// The nodes whose sessions were lost or could not be opened since the last call. Called between transactions.
+pub fn take_lost_nodes() -> Vec<NodeId> {
+    let lost = slots().into_iter().filter_map(|slot| {
+        if let Ok(Some(session)) = slot.try_lease()
+            && session.connection.lost().is_some()
+            && !session.has_to_stay
+        {
+            session.discard();
+        }
+        let Target::Node(node) = slot.target else { return None };
+        slot.is_lost.take().then_some(node)
+    });
+    lost.collect()
+}
+
 /// The slot of a target with a usable session in it, opened if need be. Within
 /// a remote transaction it is always the session that the transaction began on.
 pub fn acquire(target: Target) -> Result<Rc<Slot>, Error> {
     idle::begin_use();
     let slot = find_or_add(target);
     if let Some(destination) = needs_opening(&slot)? {
+        slot.is_lost.set(true);
         if let Some(error) = slot.take_failure() {
             return Err(error);
         }

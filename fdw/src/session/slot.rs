@@ -25,6 +25,8 @@ pub struct Slot {
     content: RefCell<Content>,
     /// When and why the last attempt to connect failed.
     failure: Cell<Option<(Instant, Error)>>,
+    /// Whether a session was lost or could not be opened, and none has been opened since.
+    pub is_lost: Cell<bool>,
     /// What the server last reported of its free connections. If there are few, backends share their sessions with it.
     pub connections_left: Cell<ConnectionsLeft>,
     /// Statements that had to be repeated after an attempt in autocommit: a SELECT had more rows than were requested,
@@ -45,6 +47,7 @@ impl Slot {
             target,
             content: RefCell::new(Content::Empty),
             failure: Cell::new(None),
+            is_lost: Cell::new(false),
             connections_left: Cell::new(ConnectionsLeft::Many),
             transactional: RefCell::default(),
         })
@@ -98,6 +101,7 @@ impl Slot {
 
     /// Fills the slot.
     pub fn put(&self, session: Session) {
+        self.is_lost.set(false);
         self.content.replace(Content::Present(Box::new(session)));
     }
 }
@@ -115,6 +119,7 @@ impl Lease {
     /// Closes the session and leaves the slot empty.
     pub fn discard(mut self) {
         if let Some(mut session) = self.session.take() {
+            self.slot.is_lost.set(session.connection.lost().is_some());
             session.connection.terminate();
         }
         self.slot.content.replace(Content::Empty);

@@ -79,6 +79,7 @@ pub struct Connection {
     /// The last request in which a SAVEPOINT has succeeded.
     last_savepoint: Ticket,
     lost: Option<String>,
+    has_dropped_writes: bool,
     /// Whether the socket is set up for short blocking reads.
     may_block: bool,
     connections_left: ConnectionsLeft,
@@ -110,6 +111,7 @@ impl Connection {
             abort_reason: None,
             last_savepoint: 0,
             lost: None,
+            has_dropped_writes: false,
             connections_left: ConnectionsLeft::Many,
         };
         if connection.stream.holds_more() {
@@ -156,6 +158,12 @@ impl Connection {
         if let Some(peer) = &mut self.stream.peer {
             peer.begin_use(Outage::of(peer.node));
         }
+    }
+
+    /// Whether the server has ended the session with an error before any pending statement was complete. In the extended
+    /// protocol it sends the command tag before it commits, so none of them is committed.
+    pub fn has_dropped_writes(&self) -> bool {
+        self.has_dropped_writes
     }
 
     /// What the server last reported of its free connections.
@@ -542,6 +550,8 @@ impl Connection {
             Message::ErrorResponse(body) => {
                 let error = RemoteError::read(body.fields())?;
                 if error.ends_the_session() {
+                    self.has_dropped_writes =
+                        !self.owed.iter().any(|owed| owed.reply.has_completed_work());
                     self.give_up(&String::from_utf8_lossy(&error.message));
                 } else if let Some(owed) = self.owed.front_mut() {
                     owed.reply.error.get_or_insert(error);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
+use cluster::NodeId;
 use fallible_iterator::FallibleIterator;
 use pg::wait::WaitEvent;
 use pg::{RemoteError, SqlState};
@@ -18,6 +19,7 @@ use postgres_protocol::message::frontend;
 use tls::{Binding, ClientConfig, Way};
 
 use super::negotiation::{Negotiated, Negotiation};
+use super::outage::{CHECK_INTERVAL, Outage, Peer};
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Connection, Interrupts, Stop};
@@ -45,6 +47,8 @@ pub struct Parameters {
     pub timeout: Duration,
     /// How long the server's machine may be silent before it counts as gone.
     pub silence: Duration,
+    /// The node, if the attempt is to end when that is marked down.
+    pub node: Option<NodeId>,
 }
 
 /// Why no connection came about.
@@ -71,6 +75,7 @@ pub struct Opening {
     left: Vec<(Address, Way)>,
     attempt: Option<Attempt>,
     last_failure: Option<String>,
+    peer: Option<Peer>,
 }
 
 struct Attempt {
@@ -116,7 +121,8 @@ impl Opening {
         let encrypts = left.iter().any(|(_, way)| *way != Way::Plain);
         let client = encrypts.then(|| parameters.tls.client()).transpose();
         let client = client.map_err(std::io::Error::other)?;
-        Ok(Opening { parameters, client, left, attempt: None, last_failure: None })
+        let peer = parameters.node.map(|node| Peer { node, survived: Outage::of(node).number });
+        Ok(Opening { parameters, client, left, attempt: None, last_failure: None, peer })
     }
 
     /// Goes on until connected, failed or interrupted.
@@ -125,20 +131,19 @@ impl Opening {
             if let Some(connection) = self.poll()? {
                 return Ok(connection);
             }
-            let Some(attempt) = &mut self.attempt else { continue };
-            match attempt.wait.wait(
-                WaitEvent::Connect,
-                attempt.readiness(),
-                Some(attempt.deadline),
-                interrupts,
-            ) {
+            let (Some((_, readiness, until)), Some(attempt)) =
+                (self.waits_for(), &mut self.attempt)
+            else {
+                continue;
+            };
+            match attempt.wait.wait(WaitEvent::Connect, readiness, Some(until), interrupts) {
                 Err(Stop::Interrupted) => return Err(OpeningError::Interrupted),
+                Ok(()) | Err(Stop::TimedOut) => {}
                 Err(stop) => {
                     if let Some(attempt) = self.attempt.take() {
                         self.fail(attempt, stop);
                     }
                 }
-                Ok(()) => {}
             }
         }
     }
@@ -158,6 +163,10 @@ impl Opening {
                     let Attempt { wait, stream, address, key, input, .. } = attempt;
                     let connection = Connection::established(wait, stream, address, key, input);
                     return Ok(Some(connection));
+                }
+                // A frozen server's machine accepts the connection.
+                Ok(false) if self.peer.is_some_and(|peer| peer.is_lost(Outage::of(peer.node))) => {
+                    self.fail(attempt, Stop::Lost("the node is marked down".into()));
                 }
                 Ok(false) if Instant::now() < attempt.deadline => {
                     self.attempt = Some(attempt);
@@ -187,11 +196,14 @@ impl Opening {
         }
     }
 
-    /// What has to happen before [`Opening::poll`] is called again, and until
-    /// when it may take.
+    /// What has to happen before [`Opening::poll`] is called again, and when it is to be called at the latest.
     pub fn waits_for(&self) -> Option<(RawFd, Readiness, Instant)> {
         let attempt = self.attempt.as_ref()?;
-        Some((attempt.stream.raw_fd(), attempt.readiness(), attempt.deadline))
+        Some((
+            attempt.stream.raw_fd(),
+            attempt.readiness(),
+            attempt.deadline.min(Instant::now() + CHECK_INTERVAL),
+        ))
     }
 
     /// Gives up an attempt and its address. A handshake that fails is never followed by a

@@ -1,8 +1,13 @@
 //! When a connection to a node is not worth waiting for, by what the other members have decided about the node.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use cluster::NodeId;
+
+/// How often a wait checks for an outage. It has to end before a failover cancels the transaction, since no cancel
+/// reaches a frozen node.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A time in which a node was marked as down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

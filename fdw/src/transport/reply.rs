@@ -24,6 +24,11 @@ pub struct Reply {
 }
 
 impl Reply {
+    /// Whether a statement other than SET is complete.
+    pub fn has_completed_work(&self) -> bool {
+        self.tag.as_deref().is_some_and(|tag| tag != "SET")
+    }
+
     /// The number at the end of the command tag: rows affected.
     pub fn affected(&self) -> u64 {
         let last = self.tag.as_deref().and_then(|t| t.rsplit(' ').next());

@@ -19,7 +19,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use pg::compat;
 
-use super::outage::{Outage, Peer};
+use super::outage::{CHECK_INTERVAL, Outage, Peer, Phase};
 
 /// The most sockets that are watched; any others are left to the kernel.
 const MAX_SOCKETS: usize = 64;
@@ -31,6 +31,8 @@ static SOCKETS: [AtomicI32; MAX_SOCKETS] = [const { AtomicI32::new(NONE) }; MAX_
 static NODES: [AtomicU32; MAX_SOCKETS] = [const { AtomicU32::new(0) }; MAX_SOCKETS];
 /// The [`Peer::survived`] of each of [`SOCKETS`].
 static SURVIVED: [AtomicU32; MAX_SOCKETS] = [const { AtomicU32::new(0) }; MAX_SOCKETS];
+/// For how many more checks each of [`SOCKETS`] may wait for a node that was down already: it may be catching up.
+static GRACE: [AtomicU32; MAX_SOCKETS] = [const { AtomicU32::new(0) }; MAX_SOCKETS];
 /// How long a peer may be silent, in milliseconds.
 static LONGEST: AtomicU32 = AtomicU32::new(0);
 
@@ -50,6 +52,9 @@ pub fn watch_node(socket: RawFd, longest: Duration, peer: Option<Peer>) {
         let Some(free) = free else { return };
         NODES[free].store(peer.map_or(0, |peer| peer.node.0), Ordering::Relaxed);
         SURVIVED[free].store(peer.map_or(0, |peer| peer.survived), Ordering::Relaxed);
+        let was_down = peer.is_some_and(|peer| Outage::of(peer.node).phase == Phase::Down);
+        let grace = if was_down { (longest / 8).div_duration_f32(CHECK_INTERVAL) } else { 0.0 };
+        GRACE[free].store(grace as u32, Ordering::Relaxed);
         SOCKETS[free].store(socket, Ordering::Release);
     }
     let longest = u32::try_from(longest.as_millis()).unwrap_or(u32::MAX);
@@ -61,7 +66,7 @@ pub fn watch_node(socket: RawFd, longest: Duration, peer: Option<Peer>) {
     });
     // An error that ends a transaction switches all timeouts off.
     if !compat::is_timeout_enabled(id) {
-        compat::enable_timeout_every(id, i32::try_from(longest / 8).unwrap_or(i32::MAX).max(100));
+        compat::enable_timeout_every(id, CHECK_INTERVAL.as_millis() as i32);
     }
 }
 
@@ -111,7 +116,10 @@ unsafe extern "C-unwind" fn shut_down_lost_sockets() {
     let is_lost = |at: usize| {
         let node = NodeId(NODES[at].load(Ordering::Relaxed));
         let peer = Peer { node, survived: SURVIVED[at].load(Ordering::Relaxed) };
-        node.0 != 0 && peer.is_lost(Outage::of(node))
+        let grace = GRACE[at].load(Ordering::Relaxed);
+        GRACE[at].store(grace.saturating_sub(1), Ordering::Relaxed);
+        let outage = Outage::of(node);
+        node.0 != 0 && peer.is_lost(outage) && (grace == 0 || outage.phase == Phase::FailingOver)
     };
     for (at, place) in SOCKETS.iter().enumerate() {
         let socket = place.load(Ordering::Acquire);

@@ -246,6 +246,66 @@ pub unsafe fn insert_index_entries(
     }
 }
 
+/// The arguments of `ExecutorRun`.
+#[derive(Clone, Copy)]
+pub struct Run {
+    /// The statement that has been started.
+    pub statement: *mut pg_sys::QueryDesc,
+    direction: pg_sys::ScanDirection::Type,
+    count: u64,
+    #[cfg(not(feature = "pg18"))]
+    runs_once: bool,
+}
+
+/// An `ExecutorRun_hook` for all major versions.
+pub trait RunHook {
+    /// Runs the statement. A frame without destructors.
+    ///
+    /// # Safety
+    /// PostgreSQL is calling the hook.
+    unsafe fn run(run: Run);
+
+    /// The function that PostgreSQL calls.
+    ///
+    /// # Safety
+    /// The arguments are those of `ExecutorRun`.
+    unsafe extern "C-unwind" fn hook(
+        statement: *mut pg_sys::QueryDesc,
+        direction: pg_sys::ScanDirection::Type,
+        count: u64,
+        #[cfg(not(feature = "pg18"))] runs_once: bool,
+    ) {
+        let run = Run {
+            statement,
+            direction,
+            count,
+            #[cfg(not(feature = "pg18"))]
+            runs_once,
+        };
+        // SAFETY: PostgreSQL is calling the hook.
+        unsafe { Self::run(run) }
+    }
+}
+
+impl Run {
+    /// Calls another hook, or without one the standard function. For frames without destructors.
+    ///
+    /// # Safety
+    /// The statement has been started.
+    pub unsafe fn call(self, hook: pg_sys::ExecutorRun_hook_type) {
+        // SAFETY: the arguments are those that PostgreSQL has passed.
+        unsafe {
+            hook.unwrap_or(raw::standard_ExecutorRun)(
+                self.statement,
+                self.direction,
+                self.count,
+                #[cfg(not(feature = "pg18"))]
+                self.runs_once,
+            )
+        }
+    }
+}
+
 /// Runs a statement until it has returned all its rows.
 ///
 /// # Safety

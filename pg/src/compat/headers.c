@@ -10,6 +10,7 @@
 #undef USE_OPENSSL
 #undef USE_SSL
 
+#include "access/printtup.h"
 #include "common/scram-common.h"
 #include "executor/execAsync.h"
 #include "executor/execPartition.h"
@@ -70,6 +71,8 @@ extern ResultRelInfo *ExecFindPartition(ModifyTableState *, ResultRelInfo *, Par
 extern PartitionTupleRouting *ExecSetupPartitionTupleRouting(EState *, Relation);
 extern List *find_all_inheritors(Oid, LOCKMODE, List **);
 extern int64 nextval_internal(Oid, bool);
+extern void pg_re_throw(void);
+extern void SetRemoteDestReceiverParams(DestReceiver *, Portal);
 
 /* pg/src/compat/commands.rs */
 #if PG_VERSION_NUM >= 180000

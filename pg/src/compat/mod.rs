@@ -26,7 +26,7 @@ pub use commands::{
     truncate, truncate_guarded, was_granted,
 };
 pub use executor::{
-    ALL_INDEXES, UpdateIndexes, begin_range_table, compress, fire_before_delete,
+    ALL_INDEXES, Run, RunHook, UpdateIndexes, begin_range_table, compress, fire_before_delete,
     fire_before_update, fire_before_update_guarded, forget_generated, insert_index_entries,
     map_to_partition, returns_old, run_to_end,
 };

@@ -27,6 +27,7 @@ pub type Input<T> = *mut T;
 pub type Input<T> = *const T;
 
 as_in_the_bindings! {
+    fn AbortCurrentTransaction();
     fn AcquireRewriteLocks(query: *mut Query, runs: bool, locks_rows: bool);
     fn addRangeTableEntryForRelation(
         state: *mut ParseState,
@@ -69,6 +70,7 @@ as_in_the_bindings! {
         size: usize,
     );
     fn CheckTableNotInUse(relation: Relation, statement: *const c_char);
+    fn CommitTransactionCommand();
     fn compute_partition_hash_value(
         count: i32,
         functions: *mut FmgrInfo,
@@ -228,6 +230,7 @@ as_in_the_bindings! {
         restarts_sequences: bool,
         #[cfg(not(feature = "pg15"))] runs_as_owner: bool,
     );
+    fn ExecutorStart(query: *mut QueryDesc, flags: i32);
     fn ExecWithCheckOptions(
         kind: WCOKind::Type,
         info: *mut ResultRelInfo,
@@ -259,6 +262,7 @@ as_in_the_bindings! {
     fn get_rel_relispartition(relation: Oid) -> bool;
     fn get_relname_relid(name: *const c_char, namespace: Oid) -> Oid;
     fn geterrcode() -> c_int;
+    fn GetTransactionSnapshot() -> Snapshot;
     fn heap_copytuple(row: HeapTuple) -> HeapTuple;
     fn heap_form_minimal_tuple(
         descriptor: TupleDesc,
@@ -273,8 +277,16 @@ as_in_the_bindings! {
     fn lappend_oid(list: *mut List, oid: Oid) -> *mut List;
     fn make_parsestate(parent: *mut ParseState) -> *mut ParseState;
     fn MemoryContextReset(context: MemoryContext);
+    fn pg_analyze_and_rewrite_fixedparams(
+        parsed: *mut RawStmt,
+        source: *const c_char,
+        types: *const Oid,
+        count: c_int,
+        environment: *mut QueryEnvironment,
+    ) -> *mut List;
     fn pg_detoast_datum(datum: *mut varlena) -> *mut varlena;
     fn pg_detoast_datum_packed(value: *mut varlena) -> *mut varlena;
+    fn pg_parse_query(source: *const c_char) -> *mut List;
     fn pg_plan_query(
         query: *mut Query,
         source: *const c_char,
@@ -283,12 +295,20 @@ as_in_the_bindings! {
     ) -> *mut PlannedStmt;
     fn pg_trigger_depth(info: FunctionCallInfo) -> Datum;
     fn PreventCommandIfReadOnly(command: *const c_char);
+    fn PushActiveSnapshot(snapshot: Snapshot);
     fn RelationCacheInvalidateEntry(table: Oid);
     fn RelationClose(relation: Relation);
     fn RelationIdGetRelation(relation: Oid) -> Relation;
+    fn ReThrowError(report: *mut ErrorData) -> !;
     fn slot_getsomeattrs_int(slot: *mut TupleTableSlot, number: c_int);
     fn standard_ExecutorEnd(query: *mut QueryDesc);
     fn standard_ExecutorFinish(query: *mut QueryDesc);
+    fn standard_ExecutorRun(
+        query: *mut QueryDesc,
+        direction: ScanDirection::Type,
+        count: u64,
+        #[cfg(not(feature = "pg18"))] runs_once: bool,
+    );
     fn standard_ExecutorStart(query: *mut QueryDesc, flags: i32);
     #[cfg(not(any(feature = "pg15", feature = "pg16")))]
     fn standard_ExplainOneQuery(
@@ -316,6 +336,7 @@ as_in_the_bindings! {
         dest: *mut DestReceiver,
         completion: *mut QueryCompletion,
     );
+    fn StartTransactionCommand();
     fn table_close(relation: Relation, lock: c_int);
     fn table_open(relid: Oid, lock: c_int) -> Relation;
     fn table_openrv(relation: *const RangeVar, lock: c_int) -> Relation;
@@ -360,4 +381,6 @@ unsafe extern "C-unwind" {
     pub fn get_partition_parent(relation: Oid, even_if_detached: bool) -> Oid;
     pub fn has_superclass(relation: Oid) -> bool;
     pub fn nextval_internal(rel: Oid, check_permissions: bool) -> i64;
+    pub fn pg_re_throw() -> !;
+    pub fn SetRemoteDestReceiverParams(receiver: *mut DestReceiver, portal: Portal);
 }

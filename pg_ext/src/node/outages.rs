@@ -39,6 +39,11 @@ pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
     outages.filter(|(_, it)| it.phase != Phase::Over).map(|(node, it)| (node, it.number))
 }
 
+/// A number that grows whenever a node is marked down, and when a failover begins or ends.
+pub fn changes() -> u32 {
+    OUTAGES.all().iter().map(|slot| slot.number.load(Ordering::Relaxed)).max().unwrap_or(0)
+}
+
 fn slot_of(node: NodeId) -> Option<&'static Latest> {
     OUTAGES.all().iter().find(|slot| slot.node.load(Ordering::Acquire) == node.0)
 }
@@ -62,8 +67,7 @@ fn record_phase(node: NodeId, phase: Phase) {
     let oldest = || OUTAGES.all().iter().min_by_key(|slot| number(slot));
     let Some(slot) = slot_of(node).or_else(oldest) else { return };
     if phase != Phase::Over {
-        let newest = OUTAGES.all().iter().map(number).max().unwrap_or(0);
-        slot.number.store(newest + 1, Ordering::Relaxed);
+        slot.number.store(changes() + 1, Ordering::Relaxed);
     }
     slot.phase.store(phase as u32, Ordering::Release);
     slot.node.store(node.0, Ordering::Release);

@@ -6,7 +6,8 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster::metadata::{LogVersion, Metadata};
+use cluster::lease::Leases;
+use cluster::metadata::{LogVersion, Metadata, Outlook};
 use pg::lists::cells;
 use pg::relation::{printed_name, relation_of};
 use pg::session::{is_standby, is_superuser};
@@ -51,6 +52,8 @@ pub struct ServingState {
     has_standby: AtomicU32,
     /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
     has_follower_in_sync: AtomicU32,
+    /// Whether any node of the cluster can fail over, or is doing so.
+    may_any_fail_over: AtomicU32,
     /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`clock::now`].
     returns_until: AtomicU64,
     /// Until when clients are fenced, in milliseconds of [`clock::now`].
@@ -186,11 +189,18 @@ pub fn has_follower_in_sync() -> bool {
     state().has_follower_in_sync.load(Ordering::Acquire) != 0
 }
 
-/// Records the version and the epoch of the metadata log, before the catalogue shows them.
+/// Records what backends need to know of the metadata log, before the catalogue shows them.
 pub fn note_metadata(metadata: &Metadata) {
     state().version.store(metadata.version().0, Ordering::Release);
     let epoch = 2 * metadata.epoch() + u64::from(metadata.is_activation_announced());
     state().epoch.store(epoch, Ordering::Release);
+    let may_fail_over = metadata.nodes().any(|node| metadata.outlook(node.id) != Outlook::Settled);
+    state().may_any_fail_over.store(may_fail_over.into(), Ordering::Release);
+}
+
+/// Whether any node of the cluster can fail over, or is doing so. Raises nothing.
+pub fn may_any_fail_over() -> bool {
+    state().may_any_fail_over.load(Ordering::Acquire) != 0
 }
 
 /// The latest epoch that this server knows, and whether an activation is announced in it.
@@ -212,13 +222,29 @@ pub fn has_standby() -> bool {
 
 /// Whether clients are fenced because the log may soon promote this node's standby.
 pub fn is_cut_off() -> bool {
+    is_without_lease_for(Leases::until_fenced)
+}
+
+/// Whether this node has been cut off for so long that the log may have begun its failover.
+pub fn may_be_failed_over() -> bool {
+    is_without_lease_for(Leases::until_failover)
+}
+
+fn is_without_lease_for(time: fn(Leases) -> Duration) -> bool {
     let until = state().lease_until.load(Ordering::Acquire);
     if !has_standby() || until == 0 || until == NEVER {
         return false;
     }
-    // A third of the time between the end of the lease and the earliest promotion.
-    let grace = settings::node_timeout() * 2 / 25;
-    clock::now() > until.saturating_add(grace.as_millis() as u64)
+    let leases =
+        Leases { node_timeout: settings::node_timeout(), setting: settings::lease_timeout() };
+    clock::now() > until.saturating_add(time(leases).as_millis() as u64)
+}
+
+/// Waits while this node is cut off, unless that has lasted longer than an election of a leader takes.
+pub fn wait_for_election() {
+    while is_cut_off() && !may_be_failed_over() {
+        wait::pause(WaitEvent::Serving, SERVING_POLL_INTERVAL);
+    }
 }
 
 /// Records that this node is about to ask to be active again. The DDL queue calls it.

@@ -4,6 +4,7 @@
 pub mod advisory;
 pub mod counters;
 pub mod deadlock;
+pub mod failover_wait;
 pub mod gate;
 pub mod held_cursors;
 pub mod in_doubt;

@@ -5,6 +5,7 @@ use std::ffi::c_int;
 
 use fdw::session;
 use pg::compat::raw;
+use pg::restart::Restart;
 use pgrx::prelude::*;
 
 use super::{action_depth, check_plans, guarded, partition_check, row_requests, sender_triggers};
@@ -17,7 +18,7 @@ use crate::tables::triggers::postponed::{coordinator, participant};
 use crate::tables::triggers::row_moves;
 use crate::tables::{row_log, via_parent};
 use crate::txn::old_snapshots::{check_snapshot, may_be_old};
-use crate::txn::{advisory, in_doubt, snapshot, statement_snapshot};
+use crate::txn::{advisory, failover_wait, in_doubt, snapshot, statement_snapshot};
 
 static mut PREVIOUS: pg_sys::ExecutorStart_hook_type = None;
 
@@ -49,6 +50,15 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if is_run && let Some(query) = check_plans::query_of(statement) {
             pg::callback(|| Ok(check_plans::compare(&*statement, query)?));
         }
+        let may_wait = is_run && failover_wait::may_wait() && Restart::of(statement).is_some();
+        if failover_wait::has_postponed(statement) {
+            // The error is that of a portal that was never run.
+            guarded(|| drop(failover_wait::take_postponed(statement)));
+        }
+        let or_postpone = |error| match may_wait {
+            true => failover_wait::postpone(statement, error),
+            false => Err(error),
+        };
         let has_named_snapshot = statement_snapshot::concerns(statement);
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::before_checks(statement)?));
@@ -84,7 +94,8 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         if is_run && pg_sys::ParallelWorkerNumber < 0 && snapshot::may_concern(statement) {
             taken = pg::callback(|| {
-                Ok(snapshot::before_statement(statement, &|| row_log::is_up_to_date(statement))?)
+                snapshot::before_statement(statement, &|| row_log::is_up_to_date(statement))
+                    .or_else(|report| or_postpone(report.into()).map(|()| None))
             })
             .or(taken);
         }
@@ -113,7 +124,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             guarded(|| session::share_snapshot_with_functions((*statement).estate));
         }
         if session::are_snapshots_wanted_first() {
-            pg::callback(|| session::take_snapshots_first((*statement).estate));
+            pg::callback(|| {
+                session::take_snapshots_first((*statement).estate).or_else(or_postpone)
+            });
         }
         replicated::skip_locked_rows(statement);
         if is_run && replicated::locks_for_update(statement) {

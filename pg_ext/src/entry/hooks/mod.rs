@@ -16,6 +16,7 @@ mod copy;
 mod ctid;
 mod exact_results;
 mod executor_finish;
+mod executor_run;
 mod executor_start;
 mod explain;
 mod fast_paths;
@@ -45,6 +46,7 @@ pub fn install() {
     analyze::install();
     object_access::install();
     executor_finish::install();
+    executor_run::install();
     executor_start::install();
     explain::install();
     only::install();

@@ -17,7 +17,7 @@ use crate::tables::references;
 use crate::tables::unique::{self, KeyMaintenance};
 use crate::txn::statement_snapshot::CopySnapshot;
 use crate::txn::sync_commit::wait;
-use crate::txn::{advisory, held_cursors};
+use crate::txn::{advisory, failover_wait, held_cursors};
 
 /// The hook that was there before us.
 static mut PREVIOUS: pg_sys::ProcessUtility_hook_type = None;
@@ -89,6 +89,7 @@ unsafe extern "C-unwind" fn process_utility(
     // SAFETY: the arguments are PostgreSQL's own; the frame holds plain data
     // only, so an error may jump over it.
     unsafe {
+        let is_begin = is_begin((*pstmt).utilityStmt);
         let decision = before(pstmt, query_string, context);
         if let Some(received) = decision.received {
             let statement = (*pstmt).utilityStmt;
@@ -144,6 +145,9 @@ unsafe extern "C-unwind" fn process_utility(
         } else if !completion.is_null() {
             (*completion).commandTag = decision.tag;
             (*completion).nprocessed = 0;
+        }
+        if !is_begin {
+            failover_wait::note_work();
         }
         if !decision.finish.is_null() {
             // `before` has leaked both into a context that outlives the statement.
@@ -245,5 +249,18 @@ unsafe fn discards_all(statement: *const pg_sys::Node) -> bool {
     unsafe {
         (*statement).type_ == pg_sys::NodeTag::T_DiscardStmt
             && (*statement.cast::<pg_sys::DiscardStmt>()).target == pg_sys::DiscardMode::DISCARD_ALL
+    }
+}
+
+/// SAFETY: a valid statement.
+unsafe fn is_begin(statement: *mut pg_sys::Node) -> bool {
+    use pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
+    // SAFETY: the cast follows the tag.
+    unsafe {
+        pgrx::is_a(statement, pg_sys::NodeTag::T_TransactionStmt)
+            && matches!(
+                (*statement.cast::<pg_sys::TransactionStmt>()).kind,
+                TRANS_STMT_BEGIN | TRANS_STMT_START
+            )
     }
 }

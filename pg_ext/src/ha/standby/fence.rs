@@ -10,7 +10,7 @@ use std::ffi::{CStr, c_int};
 use pg::{Report, session, transaction};
 use pgrx::prelude::*;
 
-use crate::node::serving::{is_fenced, wait_for_return};
+use crate::node::serving::{is_fenced, wait_for_election, wait_for_return};
 use crate::node::session_kind::is_node_session;
 
 type LoginHook = Option<unsafe extern "C-unwind" fn(port: *mut pg_sys::Port, status: c_int)>;
@@ -64,8 +64,11 @@ pub fn refuse_clients() -> Result<(), Report> {
         session::backend_type() == pg_sys::BackendType::B_BACKEND && !session::is_superuser();
     // A transaction-wide snapshot would be older than the node's return.
     let takes_new_snapshot = transaction::isolation() < pg_sys::XACT_REPEATABLE_READ;
-    if is_client && takes_new_snapshot && !is_node_session() {
-        wait_for_return();
+    if is_client && !is_node_session() {
+        wait_for_election();
+        if takes_new_snapshot {
+            wait_for_return();
+        }
     }
     if !is_client || is_node_session() || !is_fenced() {
         if IS_REPORTED_READ_ONLY.take() {

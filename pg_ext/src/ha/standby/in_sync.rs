@@ -141,6 +141,10 @@ impl FollowerMonitor {
         let Some(known) = known(identity.node_id)? else { return Ok(false) };
         // If the log tells of a failover, the next step releases commits that it has lost.
         self.check_cut_off();
+        if serving::has_lost_lease() && serving::has_standby() && !self.is_cut_off {
+            // The clients are still there, so their commits must go on waiting.
+            return Ok(true);
+        }
         let followers = known.followers();
         serving::note_standby(!followers.is_empty());
         if !followers.is_empty() && unconfirmed_commits::may_lack_commits() {
@@ -186,10 +190,10 @@ impl FollowerMonitor {
         Ok(!followers.is_empty())
     }
 
-    /// Terminates the clients when this node has become cut off: what they read could be outdated, and what they
+    /// Terminates the clients when this node may have been failed over: what they read could be outdated, and what they
     /// commit could be lost.
     fn check_cut_off(&mut self) {
-        let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::is_cut_off());
+        let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::may_be_failed_over());
         if self.is_cut_off && !was_cut_off {
             log!("shardman: this node may be failed over, so its clients are disconnected");
             end_clients(false);

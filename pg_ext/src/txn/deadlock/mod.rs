@@ -10,4 +10,4 @@ mod victim;
 
 pub use background::register;
 pub use sql::set_coordinator;
-pub use victim::{cancel_statement, has_asked_log, rewrite_cancel_error};
+pub use victim::{cancel_statement, discard_late_cancel, has_asked_log, rewrite_cancel_error};

@@ -155,6 +155,20 @@ pub unsafe fn rewrite_cancel_error() {
     }
 }
 
+/// Discards a cancel whose verdict came while its transaction was being rolled back. Raises nothing.
+pub fn discard_late_cancel() {
+    if let Some(slot) = my_backend_slot()
+        && slot
+            .verdict
+            .state
+            .compare_exchange(GIVEN, NONE, Ordering::AcqRel, Ordering::Relaxed)
+            .is_ok()
+    {
+        // SAFETY: the flag is a `sig_atomic_t` variable of this process.
+        unsafe { pg_sys::QueryCancelPending = 0 };
+    }
+}
+
 /// Consumes the verdict on this backend's running transaction, if any. Returns whether it is about a deadlock.
 fn take_verdict(detail: &mut [u8; LONGEST_DETAIL + 1]) -> Option<bool> {
     let slot = my_backend_slot()?;

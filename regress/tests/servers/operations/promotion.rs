@@ -13,7 +13,7 @@ use super::server::Server;
 use crate::twins::are_refused;
 use crate::waiting::{pause_worker, until};
 
-const T: &str = "\"Überweisung t\"";
+pub const T: &str = "\"Überweisung t\"";
 
 /// Creates a table with one partition on each of `parts` nodes, and 100 rows whose `v` is 0.
 fn create(session: &Session, table: &str, parts: u16, replicas: u16) -> anyhow::Result<()> {
@@ -30,7 +30,7 @@ fn create(session: &Session, table: &str, parts: u16, replicas: u16) -> anyhow::
 }
 
 /// A cluster with the table [`T`]. The replica of the last node's partition is on node 1.
-fn cluster_of(nodes: u16) -> anyhow::Result<(TestCluster, Session)> {
+pub fn cluster_of(nodes: u16) -> anyhow::Result<(TestCluster, Session)> {
     let cluster = TestCluster::with_unusual_defaults(nodes)?;
     let one = cluster.session(1)?;
     create(&one, T, nodes, 1)?;
@@ -553,7 +553,7 @@ fn a_frozen_node_fails_over_while_statements_wait_for_it() -> anyhow::Result<()>
     let (frozen, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
     let (reader, writer) = (cluster.session(1)?, cluster.session(2)?);
     let read = format!("SELECT v FROM {T} WHERE id = {}", frozen[0]);
-    reader.run(&read)?;
+    reader.run(&format!("SET shardman.failover_wait = 0; {read}"))?;
     writer
         .run(&format!("BEGIN; UPDATE {T} SET v = 1 WHERE id IN ({}, {})", frozen[1], other[0]))?;
     cluster.on_node("pause", 3)?;

@@ -1,0 +1,85 @@
+//! ExecutorRun_hook: runs the first statement of a transaction again after a failover, instead of failing it.
+//! `txn::failover_wait` decides, and `pg::restart` acts. All functions are frames without destructors.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+
+use pg::compat::{Run, RunHook, raw};
+use pg::restart::{Restart, catch_error};
+use pgrx::prelude::*;
+
+use crate::txn::failover_wait::{self, Patience, may_be_cured, may_repeat};
+use crate::txn::{deadlock, statement_snapshot};
+
+static mut PREVIOUS: pg_sys::ExecutorRun_hook_type = None;
+
+pub fn install() {
+    // SAFETY: the postmaster sets the hook before any backend exists.
+    unsafe {
+        PREVIOUS = pg_sys::ExecutorRun_hook;
+        pg_sys::ExecutorRun_hook = Some(Hook::hook);
+    }
+}
+
+struct Hook;
+
+impl RunHook for Hook {
+    unsafe fn run(run: Run) {
+        // SAFETY: PostgreSQL passes a started statement to its hook.
+        unsafe {
+            if !statement_snapshot::is_the_portals(&*run.statement) {
+                return run.call(PREVIOUS);
+            }
+            let restart = if failover_wait::may_wait() { Restart::of(run.statement) } else { None };
+            failover_wait::note_work();
+            let Some(restart) = restart else { return attempt(run) };
+            if let Some(error) =
+                catch_error(|| attempt(run), |it| may_be_cured(it) && restart.is_unnoticed())
+            {
+                repeat(run, restart, error);
+            }
+        }
+    }
+}
+
+/// SAFETY: the statement has been started.
+unsafe fn attempt(run: Run) {
+    // SAFETY: an error may be raised within the executor.
+    unsafe {
+        if failover_wait::has_postponed(run.statement) {
+            pg::callback(|| failover_wait::take_postponed(run.statement));
+        }
+        run.call(PREVIOUS);
+    }
+}
+
+/// Runs the statement until it succeeds. If that is hopeless, the client gets the error of the last attempt.
+///
+/// SAFETY: the statement has failed with `error`, unnoticed by the client.
+#[cold]
+unsafe fn repeat(run: Run, mut restart: Restart, mut error: *mut pg_sys::ErrorData) {
+    let mut patience = Patience::begin();
+    loop {
+        let is_started = Cell::new(false);
+        // SAFETY: the statement was its transaction's first, and the catch requires that it is still unnoticed.
+        unsafe {
+            restart.roll_back();
+            failover_wait::note_work();
+            deadlock::discard_late_cancel();
+            if !pg::callback(|| Ok(patience.wait(&fdw::session::take_lost_nodes())?)) {
+                raw::ReThrowError(error);
+            }
+            let again = || {
+                is_started.set(restart.start(may_repeat));
+                if is_started.get() {
+                    attempt(run);
+                }
+            };
+            match catch_error(again, |it| may_be_cured(it) && restart.is_unnoticed()) {
+                Some(next) => raw::FreeErrorData(std::mem::replace(&mut error, next)),
+                None if is_started.get() => return,
+                None => raw::ReThrowError(error),
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Which statements wait for a failover and run again instead of failing, and for how long they wait.
+//!
+//! A promotion needs the locks of the statements that wait for it. So only the first statement of a transaction can
+//! wait: rolling it back loses nothing. `pg::restart` does that, and `entry::hooks::executor_run` has the loop.
+
+use std::time::Instant;
+
+use cluster::NodeId;
+use cluster::metadata::Outlook;
+use pg::lists::{cells, entry_at};
+use pg::txn_local::{InTransaction, TxnLocal};
+use pg::wait::{WaitEvent, sleep};
+use pg::{Error, Report, SqlState, functions, syscache, transaction};
+use pgrx::PgRelation;
+use pgrx::prelude::*;
+
+use crate::node::session_kind::is_known_user_session;
+use crate::node::{log_client, outages, serving};
+use crate::settings;
+use crate::timeouts::FAILOVER_WAIT_POLL_INTERVAL;
+
+/// Volatile built-in functions that may be called again.
+const REPEATABLE_FUNCTIONS: [&str; 8] = [
+    "clock_timestamp",
+    "gen_random_uuid",
+    "nextval",
+    "pg_sleep",
+    "random",
+    "timeofday",
+    "uuidv4",
+    "uuidv7",
+];
+
+thread_local! {
+    /// Whether a statement other than BEGIN has run in the transaction.
+    static HAS_WORKED: TxnLocal<bool> = const { TxnLocal::unset() };
+    /// The error of a statement's start, with the address of that statement.
+    static POSTPONED: TxnLocal<Option<(usize, Error)>> = const { TxnLocal::unset() };
+}
+
+/// Records that the transaction has done something that a rollback would lose. Raises nothing.
+pub fn note_work() {
+    HAS_WORKED.with_current(|has_worked| *has_worked = true);
+}
+
+/// Whether the statement that is about to run may wait for a failover. Raises nothing.
+pub fn may_wait() -> bool {
+    serving::may_any_fail_over()
+        && is_known_user_session()
+        && !settings::failover_wait().is_zero()
+        && transaction::isolation() == pg_sys::XACT_READ_COMMITTED
+        && !HAS_WORKED.with_current(|has_worked| *has_worked)
+        && transaction::xid_if_any() == pg_sys::InvalidTransactionId
+}
+
+/// Whether a failover or the loss of a node may be the cause of an error. The outcome of the statement is known to be a
+/// rollback. Raises nothing.
+pub fn may_be_cured(error: SqlState) -> bool {
+    [SqlState::UNABLE_TO_ESTABLISH_CONNECTION, SqlState::CONNECTION_FAILURE].contains(&error)
+        || error == SqlState::SERIALIZATION_FAILURE && outages::going_on().next().is_some()
+}
+
+/// Keeps an error of a statement's start until the statement runs, if waiting may cure it. `PortalStart` does not allow
+/// for the end of a transaction.
+pub fn postpone(statement: *mut pg_sys::QueryDesc, error: Error) -> Result<(), Error> {
+    let code = SqlState::from_packed(pg::error::ErrorFields::from(error.clone()).packed_sqlstate());
+    if !may_be_cured(code) {
+        return Err(error);
+    }
+    POSTPONED.with_current(|postponed| *postponed = Some((statement.addr(), error)));
+    Ok(())
+}
+
+/// Whether an error is kept for this statement. Raises nothing.
+pub fn has_postponed(statement: *mut pg_sys::QueryDesc) -> bool {
+    POSTPONED.with_current(|it| it.as_ref().is_some_and(|(of, _)| *of == statement.addr()))
+}
+
+/// Returns the error that is kept for this statement, and forgets it.
+pub fn take_postponed(statement: *mut pg_sys::QueryDesc) -> Result<(), Error> {
+    let postponed = POSTPONED.with_current(|it| it.take_if(|(of, _)| *of == statement.addr()));
+    postponed.map_or(Ok(()), |(_, error)| Err(error))
+}
+
+/// The waiting of one statement.
+#[derive(Clone, Copy)]
+pub struct Patience {
+    deadline: Instant,
+    /// [`outages::changes`] when no failover was to be expected any more.
+    outage: Option<u32>,
+}
+
+impl Patience {
+    /// Begins to count `shardman.failover_wait`.
+    pub fn begin() -> Patience {
+        Patience { deadline: Instant::now() + settings::failover_wait(), outage: None }
+    }
+
+    /// Waits until another attempt may succeed, and returns false if none will in time. `lost` are the nodes that the
+    /// last attempt could not reach; without any, a failover has canceled it.
+    pub fn wait(&mut self, lost: &[NodeId]) -> Result<bool, Report> {
+        while Instant::now() < self.deadline {
+            let metadata = log_client::local_metadata()?;
+            let suspects = metadata.nodes().map(|node| node.id);
+            let outlook = match lost {
+                [] => suspects
+                    .map(|node| metadata.outlook(node))
+                    .find(|it| *it == Outlook::FailingOver),
+                _ => lost.iter().map(|node| metadata.outlook(*node)).max(),
+            };
+            match outlook.unwrap_or(Outlook::Settled) {
+                Outlook::FailingOver => sleep(WaitEvent::Failover, FAILOVER_WAIT_POLL_INTERVAL),
+                Outlook::Undecided => {
+                    sleep(WaitEvent::Failover, 2 * FAILOVER_WAIT_POLL_INTERVAL);
+                    return Ok(true);
+                }
+                // The failover may have ended during the attempt.
+                Outlook::Settled => {
+                    return Ok(self.outage.replace(outages::changes()) != self.outage);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Whether a rollback undoes all that a query does, apart from drawing sequence values. A user's volatile function or
+/// trigger may send mail, or take a session's lock.
+///
+/// # Safety
+/// `query` is rewritten, and its tables are locked.
+#[allow(unsafe_code)]
+pub unsafe fn may_repeat(query: *mut pg_sys::Query) -> Result<bool, Report> {
+    // SAFETY: only the top level and its WITH queries can write, and `resultRelation` is an index of their range table.
+    unsafe {
+        let with = cells::<pg_sys::CommonTableExpr>((*query).cteList);
+        let parts = with.map(|it| (*it).ctequery.cast::<pg_sys::Query>()).chain([query]);
+        let mut targets = parts
+            .filter(|part| (**part).resultRelation > 0)
+            .map(|part| (*entry_at((*part).rtable, (*part).resultRelation)).relid);
+        Ok(!targets.any(has_users_triggers) && !functions::calls_any(query.cast(), has_effects))
+    }
+}
+
+fn has_effects(function: pg_sys::Oid) -> bool {
+    let is_built_in = function.to_u32() < pg_sys::FirstNormalObjectId;
+    syscache::volatility(function) == pg_sys::PROVOLATILE_VOLATILE
+        && !(is_built_in && REPEATABLE_FUNCTIONS.contains(&&*syscache::function_name(function)))
+}
+
+#[allow(unsafe_code)]
+fn has_users_triggers(table: pg_sys::Oid) -> bool {
+    let own = syscache::find_schema(c"shardman");
+    // SAFETY: the description is null or has `numtriggers` entries, which are copied before any lookup.
+    let functions: Vec<_> = unsafe {
+        let table = PgRelation::with_lock(table, pg_sys::AccessShareLock as i32);
+        let Some(all) = table.trigdesc.as_ref() else { return false };
+        let all = std::slice::from_raw_parts(all.triggers, all.numtriggers as usize);
+        all.iter().map(|trigger| trigger.tgfoid).collect()
+    };
+    let is_users = |function: &pg_sys::Oid| {
+        function.to_u32() >= pg_sys::FirstNormalObjectId
+            && syscache::function_schema(*function) != own
+    };
+    functions.iter().any(is_users)
+}

@@ -1,0 +1,237 @@
+//! Statements that wait for a failover, or for a node's restart, instead of failing.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+
+use anyhow::ensure;
+use regress::{Session, TestCluster, keys_on_node};
+
+use super::bank::{add_standby, grows_by};
+use super::lost_disk::have_replicas;
+use super::promotion::{T, cluster_of};
+use crate::waiting::until;
+
+/// Longer than any failover on a busy machine.
+const PATIENT: &str = "SET shardman.failover_wait = '50s'";
+
+type Client<'a> = &'a (dyn Fn(&Session, i64) -> anyhow::Result<()> + Sync);
+
+/// Has each client run on nodes 1 and 2 right after `fault`, with a key of its own from node 3. Node 1 is the promotion
+/// target, where the failover needs the clients' locks.
+fn after_fault(cluster: &TestCluster, fault: &str, clients: &[Client<'_>]) -> anyhow::Result<()> {
+    let mut keys = keys_on_node(cluster, T, 3)?.into_iter();
+    let mut ready = Vec::new();
+    for (at, client) in clients.iter().enumerate() {
+        for node in [1, 2] {
+            let session = cluster.session(node)?;
+            session.run(PATIENT)?;
+            // A statement that has reached a frozen node may be committed there, so writers have no session with it.
+            if at == 0 {
+                session.run(&format!("SELECT count(*) FROM {T}"))?;
+            }
+            ready.push((client, session, keys.next().expect("enough keys")));
+        }
+    }
+    cluster.on_node(fault, 3)?;
+    std::thread::scope(|scope| {
+        let running: Vec<_> = ready
+            .into_iter()
+            .map(|(client, session, key)| scope.spawn(move || client(&session, key)))
+            .collect();
+        running.into_iter().try_for_each(|client| client.join().expect("no panic"))
+    })
+}
+
+fn value_of(session: &Session, key: i64) -> anyhow::Result<i64> {
+    session.integer(&format!("SELECT v FROM {T} WHERE id = {key}"))
+}
+
+fn add_one(key: i64) -> String {
+    format!("UPDATE {T} SET v = v + 1 WHERE id = {key}")
+}
+
+fn statements_succeed_after(cluster: &TestCluster, fault: &str) -> anyhow::Result<()> {
+    let reads: Client<'_> = &|session, key| {
+        ensure!(value_of(session, key)? == 0);
+        Ok(())
+    };
+    let counts: Client<'_> = &|session, _| {
+        ensure!(session.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+        Ok(())
+    };
+    let updates: Client<'_> = &|session, key| {
+        ensure!(session.answer(&add_one(key))?.counts == [1]);
+        ensure!(value_of(session, key)? == 1);
+        Ok(())
+    };
+    let returns: Client<'_> = &|session, key| {
+        let sql = format!(
+            "INSERT INTO {T} AS t VALUES ($1, 0) ON CONFLICT (id) DO UPDATE SET v = t.v + $2 RETURNING v"
+        );
+        ensure!(session.integers_with(&sql, &[key as i32, 7])? == [7]);
+        Ok(())
+    };
+    let binds: Client<'_> = &|session, key| {
+        let sql = format!("SELECT id FROM {T} WHERE id >= $1 ORDER BY id + 0 LIMIT 1");
+        ensure!(session.integers_with(&sql, &[key as i32])? == [key as i32]);
+        Ok(())
+    };
+    let stays_in_block: Client<'_> = &|session, key| {
+        session.run("BEGIN")?;
+        ensure!(session.value(&format!("{} RETURNING v", add_one(key)))? == "1");
+        session.run("ROLLBACK")?;
+        ensure!(value_of(session, key)? == 0);
+        Ok(())
+    };
+    let stays_read_only: Client<'_> = &|session, key| {
+        let sql = format!("BEGIN READ ONLY; SELECT v FROM {T} WHERE id = {key}");
+        ensure!(session.integer(&sql)? == 0);
+        ensure!(session.failure(&add_one(key))?.code().code() == "25006");
+        Ok(())
+    };
+    let stays_in_implicit_block: Client<'_> = &|session, key| {
+        ensure!(
+            session.failure(&format!("{}; SELECT 1 / 0", add_one(key)))?.code().code() == "22012"
+        );
+        ensure!(value_of(session, key)? == 0);
+        Ok(())
+    };
+    let clients = [
+        reads,
+        counts,
+        updates,
+        returns,
+        binds,
+        stays_in_block,
+        stays_read_only,
+        stays_in_implicit_block,
+    ];
+    after_fault(cluster, fault, &clients)
+}
+
+#[test]
+fn statements_wait_for_the_failover_of_a_node_that_has_crashed() -> anyhow::Result<()> {
+    statements_succeed_after(&cluster_of(3)?.0, "kill")
+}
+
+#[test]
+fn statements_wait_for_the_failover_of_a_frozen_node() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let succeeded = statements_succeed_after(&cluster, "pause");
+    cluster.on_node("resume", 3)?;
+    succeeded
+}
+
+#[test]
+fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    cluster.session(1)?.run(&format!(
+        "CREATE TABLE {T} (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO {T} SELECT i, 0 FROM generate_series(1, 100) AS i"
+    ))?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    statements_succeed_after(&cluster, "kill")
+}
+
+#[test]
+fn a_statement_is_not_repeated_if_a_rollback_would_be_noticed() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run("CREATE FUNCTION mails() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'")?;
+    one.run(&format!("CREATE TRIGGER mails BEFORE DELETE ON {T} EXECUTE FUNCTION mails()"))?;
+    let fails = |session: &Session, sql: String| {
+        let failure = session.failure(&sql)?;
+        ensure!(["08001", "08006", "40001"].contains(&failure.code().code()), "{failure:?}");
+        Ok(())
+    };
+    let read = |key| format!("SELECT v FROM {T} WHERE id = {key}");
+    after_fault(
+        &cluster,
+        "kill",
+        &[
+            &|session, key| {
+                fails(session, format!("BEGIN; SET LOCAL work_mem = '1MB'; {}", read(key)))
+            },
+            &|session, key| {
+                fails(session, format!("SELECT set_config('a.b', 'c', false); {}", read(key)))
+            },
+            &|session, key| {
+                fails(session, format!("{} AND pg_try_advisory_lock_shared(v)", read(key)))
+            },
+            &|session, key| fails(session, format!("DELETE FROM {T} WHERE id = {key}")),
+            &|session, key| {
+                fails(
+                    session,
+                    format!(
+                        "SELECT CASE WHEN i = 2 THEN ({}) END FROM generate_series(1, 2) AS i",
+                        read(key)
+                    ),
+                )
+            },
+            &|session, key| {
+                session.run("SET shardman.failover_wait = 0")?;
+                fails(session, read(key))
+            },
+        ],
+    )
+}
+
+#[test]
+fn a_wait_for_a_failover_ends_with_its_timeout_or_a_cancel() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (two, read) = (cluster.session(2)?, format!("SELECT count(*) FROM {T}"));
+    // The leader marks no node down.
+    cluster.superuser(1)?.run("ALTER SYSTEM SET shardman.node_timeout = 0")?;
+    cluster.superuser(1)?.run("SELECT pg_reload_conf(), shardman.transfer_leadership(1)")?;
+    cluster.on_node("kill", 3)?;
+    two.run("SET shardman.failover_wait = '300ms'")?;
+    ensure!(two.failure(&read)?.code().code() == "08001");
+    one.run(PATIENT)?;
+    let pid = one.value("SELECT pg_backend_pid()")?;
+    let waiting = std::thread::spawn(move || (one.failure(&read), one));
+    let admin = cluster.superuser(1)?;
+    // PostgreSQL 15 has one name for all wait events of extensions.
+    until(
+        &admin,
+        &format!("wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = {pid}"),
+    )?;
+    admin.run(&format!("SELECT pg_cancel_backend({pid})"))?;
+    let (failure, one) = waiting.join().expect("no panic");
+    ensure!(failure?.code().code() == "57014");
+    ensure!(one.integer("SELECT 1")? == 1);
+    Ok(())
+}
+
+#[test]
+fn a_rolling_restart_under_load_fails_no_statement() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let mut added = 0;
+    for restarted in 1..=3 {
+        let sessions: Vec<_> =
+            (1..=3).map(|node| cluster.session(node)).collect::<Result<_, _>>()?;
+        have_replicas(&sessions.iter().collect::<Vec<_>>())?;
+        let (stop, done) = (AtomicBool::new(false), AtomicI64::new(0));
+        let client = |node| {
+            let session = cluster.session(node)?;
+            session.run(PATIENT)?;
+            for key in (1..=100).cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
+                session.run(&add_one(key))?;
+                done.fetch_add(1, Ordering::Relaxed);
+                value_of(&session, key)?;
+                ensure!(session.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let others = (1..=3).filter(|node| *node != restarted);
+            let clients: Vec<_> = others.map(|node| scope.spawn(move || client(node))).collect();
+            let restart = grows_by("clients work", &done, 20)
+                .and_then(|()| cluster.on_node("stop", restarted))
+                .and_then(|_| cluster.on_node("start", restarted))
+                .and_then(|_| grows_by("clients work again", &done, 20));
+            stop.store(true, Ordering::Relaxed);
+            clients.into_iter().try_for_each(|it| it.join().expect("no panic")).and(restart)
+        })?;
+        added += done.into_inner();
+    }
+    ensure!(cluster.session(1)?.integer(&format!("SELECT sum(v) FROM {T}"))? == added);
+    Ok(())
+}
