@@ -23,6 +23,7 @@ pub mod metadata;
 #[cfg(test)]
 mod parser_properties;
 pub mod rebalance;
+pub mod recovery;
 pub mod redistribution;
 pub mod replication;
 pub mod restored_server;

@@ -66,9 +66,7 @@ pub const RECOVERY_INTERVAL: Duration = Duration::from_secs(2);
 pub const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Recovery's timeout for connecting to a node and for each answer, so that a silent node does not delay the others.
 pub const RECOVERY_NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a coordinator waits for its standby and replica nodes before it reports a commit.
-pub const OUTCOME_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a recovery pass waits for this node's followers before it leaves its work to the next pass.
+/// How long recovery waits for this node's followers before it reports or finishes a commit, or leaves that for later.
 pub const RECOVERY_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a node checks for transactions that block a running failover.
 pub const FAILOVER_UNBLOCK_INTERVAL: Duration = Duration::from_millis(100);

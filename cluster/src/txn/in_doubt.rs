@@ -11,12 +11,12 @@ use std::time::Duration;
 pub const SECOND_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long COMMIT waits for a lost node that has replicas. The failover begins after about this time, and needs the
-/// transaction's locks.
-pub const LOST_NODE_COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// transaction's locks. Readers on nodes of release 0.2.0 would not wait for the participant yet.
+pub const LOST_NODE_COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The age at which a prepared participant is in doubt. Less than the timeout: the participant's clock began earlier
 /// than the coordinator's, and checks are only periodic.
-pub const IN_DOUBT_AFTER: Duration = Duration::from_secs(5);
+pub const IN_DOUBT_AFTER: Duration = Duration::from_millis(3500);
 
 /// How long a reader waits for a participant in doubt.
 pub const IN_DOUBT_WAIT: Duration = Duration::from_secs(5);

@@ -24,14 +24,15 @@ impl AutonomousConnection {
     /// Logs in; the wait can be cancelled. `timeout` shortens the connect timeout and also applies to each query. After
     /// a timeout the connection is unusable.
     pub fn open(login: Login, timeout: Option<Duration>) -> Result<AutonomousConnection, Error> {
-        let is_node_role = login.has_credential;
+        let (is_node_role, watched) = (login.has_credential, login.watched);
         let mut attempt = opening::to_login(login, timeout).start()?;
-        let session = loop {
+        let mut session = loop {
             match attempt.advance(0)? {
                 Some(session) => break session,
                 None => check_for_interrupts(),
             }
         };
+        session.connection.set_node(watched);
         // Never looked up by its target: the slot is not in the registry.
         let slot = Slot::new(Target::Node(cluster::NodeId(0)));
         slot.put(session);

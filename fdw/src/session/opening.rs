@@ -57,6 +57,8 @@ pub struct Login {
     pub passwords: Vec<String>,
     /// Whether `passwords` are the credentials with which nodes log in to each other.
     pub has_credential: bool,
+    /// The server's node, if waits for it are to end when that is marked down.
+    pub watched: Option<NodeId>,
 }
 
 /// The destination of a login, without handshake. `timeout` may shorten the connect timeout.
@@ -79,7 +81,7 @@ pub fn to_login(login: Login, timeout: Option<Duration>) -> Destination {
             password_must_be_used: false,
             timeout: timeout.map_or(CONNECT_TIMEOUT, |timeout| timeout.min(CONNECT_TIMEOUT)),
             silence: node_silence(),
-            node: None,
+            node: login.watched,
         },
         handshake: None,
         has_credential: login.has_credential,

@@ -163,6 +163,23 @@ impl From<Error> for Report {
     }
 }
 
+impl cluster::recovery::Failure for Report {
+    fn message(&self) -> &str {
+        &self.message
+    }
+
+    fn is_unreachable(&self) -> bool {
+        matches!(
+            self.code,
+            PgSqlErrorCode::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION
+                | PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE
+                | PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW
+                | PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN
+                | PgSqlErrorCode::ERRCODE_CRASH_SHUTDOWN
+        )
+    }
+}
+
 impl From<CaughtError> for Report {
     /// Converts an error that was raised and caught.
     fn from(caught: CaughtError) -> Self {

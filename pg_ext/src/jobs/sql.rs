@@ -98,7 +98,7 @@ fn wait_cmd(id: i64) -> &'static str {
 fn cancel_cmd(id: i64) {
     let job = owned(job_id(id)).or_raise().id;
     let index = log::change(JobCommand::Cancel { job, at: log::now() }).or_raise();
-    submit::wait_until_applied(index).or_raise()
+    log_client::wait_until_applied(index).or_raise()
 }
 
 /// Restarts a job that has failed or was canceled.
@@ -106,7 +106,9 @@ fn cancel_cmd(id: i64) {
 fn resume_cmd(id: i64) {
     let job = owned(job_id(id)).or_raise();
     submit::check_read_only(&job.kind).or_raise();
-    log::change(JobCommand::Resume { job: job.id }).and_then(submit::wait_until_applied).or_raise()
+    log::change(JobCommand::Resume { job: job.id })
+        .and_then(log_client::wait_until_applied)
+        .or_raise()
 }
 
 fn job_id(id: i64) -> JobId {

@@ -43,7 +43,7 @@ pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Res
     };
     match proposed.answer.map_err(log::refused)? {
         Some(JobAnswer::Submitted { id }) => {
-            wait_until_applied(proposed.index)?;
+            log_client::wait_until_applied(proposed.index)?;
             Ok(id)
         }
         _ => Err(log_client::unexpected_answer()),
@@ -58,15 +58,6 @@ pub fn check_read_only(kind: &JobKind) -> Result<(), Report> {
             "cannot change the schema in a read-only transaction",
         )
         .hint("Run the statement in a read-write transaction."));
-    }
-    Ok(())
-}
-
-/// Waits until this node has applied the log up to `index`.
-pub fn wait_until_applied(index: LogIndex) -> Result<(), Report> {
-    let mut seen = LogIndex(0);
-    while seen < index {
-        (seen, _) = ask_log(seen, JOB_LOG_WAIT_TIMEOUT)?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use raft::{
 };
 
 use super::identity;
-use crate::timeouts::METADATA_REQUEST_TIMEOUT;
+use crate::timeouts::{JOB_LOG_WAIT_TIMEOUT, METADATA_REQUEST_TIMEOUT};
 
 /// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
@@ -234,6 +234,23 @@ pub fn propose_any(command: MetadataCommand) -> Result<Outcome, Report> {
         Response::Proposed { outcome, .. } => Ok(outcome),
         _ => Err(unexpected_answer()),
     }
+}
+
+/// Has the log apply a command, and returns the outcome when this node's copy of the metadata has it.
+pub fn propose_and_apply(command: MetadataCommand) -> Result<Outcome, Report> {
+    let Response::Proposed { index, outcome } = ask(&Request::Propose(command))? else {
+        return Err(unexpected_answer());
+    };
+    wait_until_applied(index).map(|()| outcome)
+}
+
+/// Waits until this node has applied the log up to `index`.
+pub fn wait_until_applied(index: LogIndex) -> Result<(), Report> {
+    let mut seen = LogIndex(0);
+    while seen < index {
+        (seen, _) = ask_log(seen, JOB_LOG_WAIT_TIMEOUT)?;
+    }
+    Ok(())
 }
 
 /// Has the log apply a command; a refusal is an error.

@@ -32,7 +32,7 @@ impl AutonomousConnection {
             // A server that an earlier attempt has brought in asks for the cluster's.
             passwords.extend(credentials()?.into_iter().map(|it| it.0));
         }
-        Self::login(address, address.without_user(), user, passwords, false, timeout)
+        Self::open(login(address, address.without_user(), user, passwords), timeout)
     }
 
     /// Logs in to a member as the node role, and makes sure that it is that member: a restored cluster
@@ -47,6 +47,14 @@ impl AutonomousConnection {
             session.check_is_here()?;
         }
         Ok(session)
+    }
+
+    /// Like [`Self::to_member`] for another node, but every wait ends when that node is marked down.
+    pub fn to_active_member(member: &Member, timeout: Duration) -> Result<Self, Report> {
+        let login =
+            Login { watched: Some(member.id), ..node_login(&member.connstr, &member.name)? };
+        let mut session = Self::open(login, Some(timeout))?;
+        session.check_member(member).map(|()| session)
     }
 
     /// Connections to the other active members but `except`, with their names.
@@ -126,28 +134,10 @@ impl AutonomousConnection {
         name: &str,
         timeout: impl Into<Option<Duration>>,
     ) -> Result<Self, Report> {
-        let passwords = credentials()?.into_iter().map(|it| it.0).collect();
-        let user = NODE_ROLE.to_string_lossy().into_owned();
-        Self::login(
-            &Address::parse(connstr)?,
-            name.to_owned(),
-            user,
-            passwords,
-            true,
-            timeout.into(),
-        )
+        Self::open(node_login(connstr, name)?, timeout.into())
     }
 
-    fn login(
-        address: &Address,
-        name: String,
-        user: String,
-        passwords: Vec<String>,
-        has_credential: bool,
-        timeout: Option<Duration>,
-    ) -> Result<Self, Report> {
-        let Address { host, port, tls, dbname, .. } = address.clone();
-        let login = Login { name, host, port, tls, dbname, user, passwords, has_credential };
+    fn open(login: Login, timeout: Option<Duration>) -> Result<Self, Report> {
         Ok(AutonomousConnection { connection: Connection::open(login, timeout)? })
     }
 
@@ -187,4 +177,18 @@ impl AutonomousConnection {
         let sql = format!("BEGIN; SET {EFFECTIVE_USER} TO $1; SET {APPLY} TO $2; COMMIT");
         self.ask(RemoteQuery::new(&sql, &[&user, &to_json(command)?])).map(drop)
     }
+}
+
+fn node_login(connstr: &str, name: &str) -> Result<Login, Report> {
+    let passwords = credentials()?.into_iter().map(|it| it.0).collect();
+    let user = NODE_ROLE.to_string_lossy().into_owned();
+    Ok(Login {
+        has_credential: true,
+        ..login(&Address::parse(connstr)?, name.to_owned(), user, passwords)
+    })
+}
+
+fn login(address: &Address, name: String, user: String, passwords: Vec<String>) -> Login {
+    let Address { host, port, tls, dbname, .. } = address.clone();
+    Login { name, host, port, tls, dbname, user, passwords, has_credential: false, watched: None }
 }

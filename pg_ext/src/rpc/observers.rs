@@ -20,6 +20,7 @@ use crate::timeouts::{STATUS_CONNECT_TIMEOUT, STATUS_QUERY_TIMEOUT, STATUS_RETRY
 pub struct Observers {
     sessions: AutonomousPool,
     unreachable: HashMap<NodeId, Instant>,
+    skips_down: bool,
 }
 
 /// The answers of all nodes to one query.
@@ -31,6 +32,11 @@ pub struct Answers<T> {
 }
 
 impl Observers {
+    /// Sessions that leave out the nodes that are down, and stop waiting for one when it is marked down.
+    pub fn of_nodes_that_are_up() -> Observers {
+        Observers { skips_down: true, ..Observers::default() }
+    }
+
     /// Opens the missing connections with other nodes. An unreachable node is skipped.
     pub fn open(&mut self) {
         let Ok(Some(identity)) = my_identity_if_any() else { return };
@@ -80,7 +86,7 @@ impl Observers {
         self.sessions.keep_only(registry.members());
         let mut asked = Vec::new();
         for member in registry.members().iter().filter(|member| member.id != identity.node_id) {
-            if self.is_unreachable(member.id) {
+            if self.is_unreachable(member.id) || self.skips_down && member.is_down {
                 continue;
             }
             match self.session(member).and_then(|session| session.send(question)) {
@@ -105,8 +111,10 @@ impl Observers {
     }
 
     fn session(&mut self, member: &Member) -> Result<&mut AutonomousConnection, Report> {
-        self.sessions
-            .get(member, |member| AutonomousConnection::to_member(member, STATUS_CONNECT_TIMEOUT))
+        self.sessions.get(member, |member| match self.skips_down {
+            true => AutonomousConnection::to_active_member(member, STATUS_CONNECT_TIMEOUT),
+            false => AutonomousConnection::to_member(member, STATUS_CONNECT_TIMEOUT),
+        })
     }
 
     fn mark_unreachable(&mut self, member: &Member, report: Report) -> String {

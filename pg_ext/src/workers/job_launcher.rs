@@ -252,7 +252,7 @@ impl Probes {
     }
 
     fn probe(&mut self, member: &catalog::Member) -> Result<(), Report> {
-        let open = |member: &_| AutonomousConnection::to_member(member, JOB_PROBE_TIMEOUT);
+        let open = |member: &_| AutonomousConnection::to_active_member(member, JOB_PROBE_TIMEOUT);
         let session = self.sessions.get(member, open)?;
         session.ask("SELECT 1").map(drop)
     }

@@ -55,7 +55,9 @@ fn finish(
         // The source may have been restarted since an earlier attempt.
         let incarnation =
             metadata.failover_outcome(source).map_or(incarnation, |outcome| outcome.incarnation);
-        record_outcome(&metadata, source, incarnation)?;
+        if !record_outcome(&metadata, source, incarnation)? {
+            return Err(not_fenced(source));
+        }
         if !is_resolved(source, incarnation.0 as i64)? {
             end_prepared(source, &mut applier, &mut journal)?;
             record_resolved(source, incarnation.0 as i64)?;
@@ -72,11 +74,15 @@ fn fenced(source: NodeId) -> Result<Metadata, Report> {
     if metadata.is_failing_over(source) && !is_active {
         return Ok(metadata);
     }
-    Err(Report::new(
+    Err(not_fenced(source))
+}
+
+fn not_fenced(source: NodeId) -> Report {
+    Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("node {source} is not fenced for a failover"),
     )
-    .hint("This is tried again while the node is down."))
+    .hint("This is tried again while the node is down.")
 }
 
 /// Resolves the transactions that are still prepared on `source`, including those that it has coordinated itself.

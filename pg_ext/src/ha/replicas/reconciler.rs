@@ -29,7 +29,8 @@ use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL, STATUS_QUER
 pub struct Reconciler {
     last_check: Option<Instant>,
     is_busy: bool,
-    nodes: Observers,
+    /// The caller also starts failovers, so it must not wait for a node that is down.
+    nodes: Option<Observers>,
     /// What each node had when it last answered.
     known: HashMap<NodeId, (Instant, Vec<LocalReplica>)>,
 }
@@ -56,7 +57,7 @@ struct Due {
 impl Reconciler {
     /// Submits failovers of nodes that are down. The first active node also has replicas built and dropped.
     pub fn supervise(&mut self, metadata: &Metadata, me: NodeId) -> Result<(), Report> {
-        // The check below may wait for the failed node, and the caller starts the job only afterwards.
+        // The caller starts the job only afterwards.
         if submit_failovers(metadata, me)? {
             return Ok(());
         }
@@ -111,11 +112,12 @@ impl Reconciler {
     fn survey(&mut self, metadata: &Metadata) -> Result<Due, Report> {
         let wanted = levels()?;
         if wanted.is_empty() {
-            self.nodes = Observers::default();
+            self.nodes = None;
             return Ok(Due::default());
         }
         let sql = "SELECT shardman.local_replicas()::pg_catalog.text";
-        for (node, held) in self.nodes.ask(sql, STATUS_QUERY_TIMEOUT)?.answers {
+        let nodes = self.nodes.get_or_insert_with(Observers::of_nodes_that_are_up);
+        for (node, held) in nodes.ask(sql, STATUS_QUERY_TIMEOUT)?.answers {
             self.known.insert(node, (Instant::now(), held));
         }
         let timeout = settings::replica_timeout().max(2 * RECONCILER_INTERVAL);

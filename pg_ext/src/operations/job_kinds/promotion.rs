@@ -2,9 +2,10 @@
 
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::Relocation;
+use cluster::recovery::Replica;
 use cluster::sharding::{Place, Replicated, promotions_after_loss};
 use cluster::txn::Incarnation;
-use cluster::{NodeId, PartitionNumber};
+use cluster::{NodeId, PartitionNumber, TableId};
 use pg::Report;
 
 use crate::catalog::registry;
@@ -15,9 +16,6 @@ use crate::rpc::peers;
 use crate::rpc::query::{RemoteQuery, Reply};
 use crate::schema_change::send;
 use crate::timeouts::REPLICA_SURVEY_TIMEOUT;
-
-/// A replica: colocation group, partition, and the node that has it.
-type Replica = (u64, u16, NodeId);
 
 /// The complete replicas that `node` has of `source`'s partitions; `None` if it is down or does not
 /// answer.
@@ -51,12 +49,12 @@ pub fn finish_on(
 }
 
 /// For a planned switchover: has the active ones of `nodes` apply what they have received of `source`,
-/// and returns their complete replicas.
-pub fn finish(source: NodeId, nodes: &[NodeId]) -> Result<Vec<Replica>, Report> {
+/// and returns their complete replicas, each with its node.
+pub fn finish(source: NodeId, nodes: &[NodeId]) -> Result<Vec<(Replica, NodeId)>, Report> {
     let mut replicas = Vec::new();
     for node in nodes {
         if registry()?.member(*node).is_some_and(|member| member.is_active) {
-            replicas.extend(finish_on(*node, source, None)?);
+            replicas.extend(finish_on(*node, source, None)?.into_iter().map(|it| (it, *node)));
         }
     }
     Ok(replicas)
@@ -65,11 +63,11 @@ pub fn finish(source: NodeId, nodes: &[NodeId]) -> Result<Vec<Replica>, Report> 
 fn read_replicas(answer: &Reply, node: NodeId) -> Result<Vec<Replica>, Report> {
     let message = format!("could not read which replicas node {node} has");
     let held: Vec<(u64, u16)> = answer.json_or(message)?;
-    Ok(held.into_iter().map(|(group, number)| (group, number, node)).collect())
+    Ok(held.into_iter().map(|(group, number)| (TableId(group), PartitionNumber(number))).collect())
 }
 
 /// All partitions of the cluster, each with its nodes among `replicas`. `wanted` is left at 0.
-pub fn partitions_of(replicas: &[Replica]) -> Result<Vec<Replicated>, Report> {
+pub fn partitions_of(replicas: &[(Replica, NodeId)]) -> Result<Vec<Replicated>, Report> {
     let registry = registry()?;
     let mut groups: Vec<_> = registry.tables().iter().map(|table| table.group_id).collect();
     groups.sort_unstable();
@@ -78,9 +76,9 @@ pub fn partitions_of(replicas: &[Replica]) -> Result<Vec<Replicated>, Report> {
     for group in groups {
         let placement = registry.placement(group).unwrap_or_default();
         for (number, node) in (0u16..).zip(placement) {
-            let of_it = |(of, at, _): &&Replica| (*of, *at) == (group.0, number);
-            let replicas = replicas.iter().filter(of_it).map(|(.., node)| *node).collect();
             let partition = PartitionNumber(number);
+            let of_it = replicas.iter().filter(|(replica, _)| *replica == (group, partition));
+            let replicas = of_it.map(|(_, node)| *node).collect();
             all.push(Replicated { group, partition, node: *node, replicas, wanted: 0 });
         }
     }
@@ -88,7 +86,7 @@ pub fn partitions_of(replicas: &[Replica]) -> Result<Vec<Replicated>, Report> {
 }
 
 /// For a planned switchover: the replica to promote for each partition of `source`.
-pub fn choose(source: NodeId, replicas: &[Replica]) -> Result<Vec<Relocation>, Report> {
+pub fn choose(source: NodeId, replicas: &[(Replica, NodeId)]) -> Result<Vec<Relocation>, Report> {
     let registry = registry()?;
     let active = registry.members().iter().filter(|member| member.is_active);
     let active: Vec<_> = active.map(|member| member.id).collect();

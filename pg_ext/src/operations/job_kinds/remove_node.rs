@@ -190,7 +190,8 @@ impl RemoveNode {
         let mut replicas = Vec::new();
         for replica_node in in_sync {
             // A running node takes a replica node that does not answer out of sync.
-            replicas.extend(replicas_on(*replica_node, node)?.into_iter().flatten());
+            let held = replicas_on(*replica_node, node)?.into_iter().flatten();
+            replicas.extend(held.map(|replica| (replica, *replica_node)));
         }
         if choose(node, &replicas)?.is_empty() {
             return Ok(());

@@ -76,7 +76,7 @@ impl RelieveNode {
             let complete = finish(self.node, replica_nodes)?;
             if !chosen
                 .iter()
-                .all(|it| complete.contains(&(it.group.0, it.partition.0, it.destination)))
+                .all(|it| complete.contains(&((it.group, it.partition), it.destination)))
             {
                 return Err(Report::new(
                     PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,

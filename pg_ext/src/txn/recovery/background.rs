@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::time::Instant;
 
+use cluster::recovery::Tally;
 use cluster::txn::settled_up_to;
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
 use super::nodes::Sessions;
-use super::pass;
+use super::protocols;
 use crate::catalog;
 use crate::node::worker;
 use crate::timeouts::{RECOVERY_GRACE_PERIOD, RECOVERY_INTERVAL};
@@ -60,9 +61,9 @@ fn recover() {
         // Unwinding is harmless: an error ends the process, which is restarted.
         let done = BackgroundWorker::transaction(AssertUnwindSafe(|| {
             if !catalog::is_installed() {
-                return Ok(pass::Tally::default());
+                return Ok(Tally::default());
             }
-            pass::run(&mut sessions)
+            protocols::recover(&mut sessions)
         }));
         let errors = match done {
             Ok(tally) => {

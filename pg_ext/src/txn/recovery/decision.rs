@@ -3,6 +3,7 @@
 use std::panic::AssertUnwindSafe;
 
 use cluster::NodeId;
+use cluster::recovery::Decision;
 use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::{Gid, Incarnation, TransactionName};
 use pg::json::read_answer;
@@ -10,18 +11,11 @@ use pg::rows::parse_all;
 use pg::{Report, query, syscache, transaction};
 use pgrx::prelude::*;
 
-use crate::catalog::{ActingAs, catalog, queries};
+use crate::catalog::{ActingAs, catalog, queries, replica_levels};
 use crate::txn::sync_commit::wait;
 
-/// A row of `shardman.commit_decision`.
-pub struct Decision {
-    /// The transaction that was decided.
-    pub transaction: TransactionName,
-    /// The nodes that have prepared parts of the transaction.
-    pub participants: Vec<NodeId>,
-    /// False for a promise to abort.
-    pub is_commit: bool,
-}
+/// How long a promise waits for a PREPARE that is under way.
+const PROMISE_LOCK_TIMEOUT: &str = "1s";
 
 /// Records that the commit of the running transaction decides a distributed one. The coordinator does so at PRE_COMMIT,
 /// before the first PREPARE is sent. The row goes directly into the heap and its index, which needs no snapshot and no
@@ -137,6 +131,7 @@ fn read_decisions(schema: &str, condition: &str) -> Result<Vec<Decision>, Report
 /// Promises that no part of a transaction will be committed here, unless one is: check [`decision_of`] afterwards.
 /// Waits for a PREPARE that is under way.
 pub fn promise_abort(gid: &Gid) -> Result<(), Report> {
+    Spi::run(&format!("SET LOCAL lock_timeout = '{PROMISE_LOCK_TIMEOUT}'"))?;
     wait::wait_for_standby();
     let TransactionName { coordinator, incarnation, xid } = gid.transaction;
     let nodes: Vec<_> = gid.participants.iter().map(|node| node.0 as i32).collect();
@@ -176,4 +171,38 @@ pub fn delete_decisions(settled: &[TransactionName]) -> Result<(), Report> {
             column(|name| name.xid as i64).into(),
         ],
     )?)
+}
+
+/// Whether another transaction has written a decision row, and has not ended.
+pub fn is_being_written() -> Result<bool, Report> {
+    let found = queries::look_up_pinned::<bool>(
+        "SELECT true FROM pg_locks
+         WHERE relation = $1 AND mode = 'RowExclusiveLock'
+           AND pid <> pg_backend_pid()",
+        &[catalog(c"commit_decision")?.into()],
+    )?;
+    Ok(found.is_some())
+}
+
+/// What a failed node has decided about a transaction that it coordinated up to the incarnation in which it failed, if
+/// this node knows. Only for clusters with nodes of release 0.2.0, whose metadata log cannot record the outcome of a
+/// failover.
+pub fn decision_of_lost(gid: &Gid) -> Result<Option<bool>, Report> {
+    if !replica_levels::are_possible() {
+        return Ok(None);
+    }
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let decided = Spi::get_one_with_args::<bool>(
+        "SELECT (SELECT EXISTS (SELECT FROM shardman_replica.commit_decision AS d
+                                WHERE d.coordinator OPERATOR(pg_catalog.=) $1
+                                  AND d.life OPERATOR(pg_catalog.=) $2 AND d.xid OPERATOR(pg_catalog.=) $3)
+                 FROM shardman.replica_source
+                 WHERE node_id OPERATOR(pg_catalog.=) $1 AND lost_life OPERATOR(pg_catalog.>=) $2)",
+        &[
+            (gid.transaction.coordinator.0 as i32).into(),
+            (gid.transaction.incarnation.0 as i64).into(),
+            (gid.transaction.xid as i64).into(),
+        ],
+    )?;
+    Ok(decided)
 }

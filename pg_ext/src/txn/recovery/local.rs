@@ -1,10 +1,11 @@
-//! The outcome of a transaction, as far as its coordinator can tell from local state.
+//! What this server can tell of a transaction from its own state.
 
-use cluster::txn::{CoordinatorState, LocalOutcome, TransactionName, local_outcome};
+use cluster::txn::{CoordinatorState, Gid, LocalOutcome, TransactionName, local_outcome};
 use pg::Report;
 use pgrx::prelude::*;
 use raft::{RaftState, Request, Response};
 
+use crate::catalog::queries;
 use crate::node::incarnation::{current_incarnation, is_remembered};
 use crate::node::{log_client, serving};
 
@@ -55,4 +56,17 @@ fn outcome_of_unrecognised() -> Result<Option<LocalOutcome>, Report> {
         },
         _ => Some(LocalOutcome::InProgress),
     })
+}
+
+/// The parts of distributed transactions that are prepared on this server under a name with `prefix`, with that name.
+pub fn prepared_here(prefix: &str) -> Result<Vec<(String, Gid)>, Report> {
+    let rows = queries::read_latest(
+        pg_sys::RelationRelationId,
+        "SELECT gid FROM pg_catalog.pg_prepared_xacts
+         WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
+           AND pg_catalog.starts_with(gid, $1)",
+        &[prefix.into()],
+    )?;
+    let texts = rows.into_iter().flatten().flatten();
+    Ok(texts.filter_map(|text| Gid::parse(&text).map(|gid| (text, gid))).collect())
 }

@@ -1,7 +1,7 @@
 //! Sessions of recovery with all members, kept from pass to pass.
 
-use cluster::NodeId;
-use cluster::txn::{Answer, Gid, Listing};
+use cluster::recovery::Prepared;
+use cluster::txn::{Answer, Gid};
 use pg::Report;
 use pgrx::prelude::*;
 
@@ -11,14 +11,6 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::autonomous_pool::AutonomousPool;
 use crate::rpc::query::{RemoteQuery, Reply};
 use crate::timeouts::{RECOVERY_GRACE_PERIOD, RECOVERY_NODE_TIMEOUT};
-
-/// A prepared part of a transaction, as its node has listed it.
-pub struct Prepared {
-    pub node: NodeId,
-    pub gid: Gid,
-    /// Whether the part is older than [`RECOVERY_GRACE_PERIOD`], so that no backend is expected to finish it soon.
-    pub is_old: bool,
-}
 
 /// The connections of recovery with the members.
 #[derive(Default)]
@@ -30,26 +22,9 @@ impl Sessions {
         self.0.keep_only(members);
     }
 
-    /// Lists a member's parts, and records in the listing what decisions they still need.
-    pub fn survey(
-        &mut self,
-        member: &Member,
-        listing: &mut Listing,
-    ) -> Result<Vec<Prepared>, Report> {
-        // Asked before the list, for a server that is promoted or recognised meanwhile, and after it, since a node
-        // records an unconfirmed commit before the part leaves its list.
-        let may_have_omitted = self.may_omit_parts(member)?;
-        let found = self.list(member)?;
-        if may_have_omitted || self.may_omit_parts(member)? {
-            listing.record_unconfirmed(member.id);
-        }
-        listing.note(member.id, found.iter().map(|part| part.gid.transaction));
-        Ok(found)
-    }
-
     /// Whether a part that the member's server does not list may turn out to be prepared. A standby lists none until
     /// its promotion has ended, although it has the node's address before.
-    fn may_omit_parts(&mut self, member: &Member) -> Result<bool, Report> {
+    pub fn may_omit_parts(&mut self, member: &Member) -> Result<bool, Report> {
         let setting = UNCONFIRMED_SETTING.to_string_lossy().into_owned();
         let sql = "SELECT pg_catalog.pg_is_in_recovery() OR pg_catalog.current_setting($1, true)::boolean IS TRUE";
         self.run(member, RemoteQuery::new(sql, &[&setting]))?.one()
@@ -76,7 +51,8 @@ impl Sessions {
     }
 
     /// Runs COMMIT PREPARED or ROLLBACK PREPARED on a member. Succeeds if the part is finished already.
-    pub fn finish(&mut self, member: &Member, gid: &Gid, verb: &str) -> Result<(), Report> {
+    pub fn finish(&mut self, member: &Member, gid: &Gid, commits: bool) -> Result<(), Report> {
+        let verb = if commits { "COMMIT" } else { "ROLLBACK" };
         match self
             .run(member, RemoteQuery::new(&format!("{verb} PREPARED $1"), &[&gid.to_string()]))
         {
@@ -103,16 +79,4 @@ impl Sessions {
         }
         answer
     }
-}
-
-/// Whether an error means that a node is unreachable, rather than that it has failed a request.
-pub fn is_unreachable(report: &Report) -> bool {
-    matches!(
-        report.code,
-        PgSqlErrorCode::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION
-            | PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE
-            | PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW
-            | PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN
-            | PgSqlErrorCode::ERRCODE_CRASH_SHUTDOWN
-    )
 }

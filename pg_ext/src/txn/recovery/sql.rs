@@ -5,14 +5,15 @@ use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use super::nodes::Sessions;
-use super::{outcome, pass};
+use super::protocols;
 use crate::catalog::registry;
 use crate::node::identity::my_identity;
+use crate::node::log_client::local_metadata;
 
 /// Runs one pass of recovery. Returns how many participants were finished.
 #[pg_extern(sql = false)]
 fn recover_xacts() -> i64 {
-    let tally = pass::run(&mut Sessions::default()).or_raise();
+    let tally = protocols::recover(&mut Sessions::default()).or_raise();
     tally.errors.iter().for_each(|error| warning!("{error}"));
     tally.finished
 }
@@ -20,7 +21,7 @@ fn recover_xacts() -> i64 {
 /// What this node knows of a transaction. Called by participants.
 #[pg_extern(sql = false)]
 fn transaction_outcome(gid: &str) -> &'static str {
-    let answer = Gid::parse(gid).map_or(Ok(Answer::Unknown), |gid| outcome::answer(&gid));
+    let answer = Gid::parse(gid).map_or(Ok(Answer::Unknown), |gid| protocols::answer(&gid));
     answer.or_raise().as_str()
 }
 
@@ -31,9 +32,9 @@ fn resolve_in_doubt(gid: &str, decision: &str) {
 }
 
 fn resolve(text: &str, decision: &str) -> Result<(), Report> {
-    let (verb, contrary) = match decision {
-        "commit" => ("COMMIT", Answer::Aborted),
-        "abort" => ("ROLLBACK", Answer::Committed),
+    let (commits, contrary) = match decision {
+        "commit" => (true, Answer::Aborted),
+        "abort" => (false, Answer::Committed),
         _ => {
             let invalid = PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE;
             return Err(Report::new(invalid, format!("invalid decision: \"{decision}\""))
@@ -61,9 +62,20 @@ fn resolve(text: &str, decision: &str) -> Result<(), Report> {
     if !sessions.list(own)?.iter().any(|found| found.gid == gid) {
         return Err(absent());
     }
-    // Ask every node that is reachable, the coordinator first.
+    let (coordinator, metadata) = (gid.transaction.coordinator, local_metadata()?);
+    let is_failing_over =
+        metadata.needs_failover(coordinator) || metadata.is_failing_over(coordinator);
+    if is_failing_over && metadata.failover_outcome(coordinator).is_none() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("transaction \"{text}\" is not to be decided by hand"),
+        )
+        .detail(format!("Node {coordinator}, which decides, is failing over, and its replicas may have the commit."))
+        .hint("The failover finishes it; shardman.cmd_log shows what that waits for."));
+    }
+    // Ask every node that is reachable, the coordinator first. This node knows the outcome of a failover.
     let askable = std::iter::once(gid.transaction.coordinator).chain(gid.participants.clone());
-    for node in askable.filter(|node| *node != me) {
+    for node in askable.chain([me]) {
         let Some(member) = registry.member(node) else { continue };
         let Ok(answer) = sessions.ask(member, &gid) else { continue };
         let is_live = node == gid.transaction.coordinator && answer == Answer::Prepared;
@@ -79,5 +91,5 @@ fn resolve(text: &str, decision: &str) -> Result<(), Report> {
             ));
         }
     }
-    sessions.finish(own, &gid, verb)
+    sessions.finish(own, &gid, commits)
 }

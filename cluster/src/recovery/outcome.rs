@@ -1,0 +1,79 @@
+//! Transactions whose coordinator has failed over to its replicas.
+//!
+//! The promotion target's copy of the decision rows settles them. It is put into the metadata log, so that every node
+//! follows it, whenever that node checks: the failed node too, when it returns.
+
+use super::server::{Failure, Server, member, survey};
+use crate::NodeId;
+use crate::metadata::{FailoverOutcome, LogVersion, Metadata, MetadataCommand, ReplicaCommand};
+use crate::txn::{Gid, Incarnation, Listing};
+
+/// The first version of the log that can record the outcome of a failover.
+const RECORDS_OUTCOMES: LogVersion = LogVersion(3);
+
+/// Whether a failover of its coordinator has committed a transaction; `None` if no failover has
+/// settled it. A part of the transaction must have been seen prepared before the call.
+pub async fn decided_by_failover<S: Server>(
+    server: &mut S,
+    gid: &Gid,
+) -> Result<Option<bool>, S::Error> {
+    if gid.token.is_some() || !server.has_replicas()? {
+        return Ok(None);
+    }
+    let coordinator = gid.transaction.coordinator;
+    let mut metadata = server.local_metadata().await?;
+    if metadata.version() < RECORDS_OUTCOMES {
+        return server.decision_as_target(gid).await;
+    }
+    // The coordinator may have returned and begun this transaction since this node's copy of the
+    // metadata was current. The coordinator itself begins none before its own copy says so.
+    if metadata.failover_outcome(coordinator).is_some() && coordinator != server.id() {
+        metadata = server.confirmed_metadata().await?;
+    }
+    Ok(metadata.failover_outcome(coordinator).map(|outcome| outcome.commits(gid.transaction)))
+}
+
+/// Makes this node the promotion target of `failed`, unless the log has one already. Everything that
+/// was received from that node must have been applied. False if the node is not failing over any more.
+pub async fn record_outcome<S: Server>(
+    server: &mut S,
+    metadata: &Metadata,
+    failed: NodeId,
+    incarnation: Incarnation,
+) -> Result<bool, S::Error> {
+    if metadata.version() < RECORDS_OUTCOMES || metadata.failover_outcome(failed).is_some() {
+        return Ok(true);
+    }
+    let mut decided = server.replicated_decisions(failed).await?;
+    let (members, mut listing) = (server.members(), Listing::default());
+    let takes_part = |node| decided.iter().any(|it| it.participants.contains(&node));
+    for participant in members.iter().filter(|it| it.is_active && takes_part(it.id)) {
+        // The transactions of a node that does not answer count as unfinished.
+        if let Err(error) = survey(server, participant.id, &mut listing).await {
+            server.log(&format!("could not look at node {}: {}", participant.id, error.message()));
+        }
+    }
+    // Transactions that are prepared nowhere are left out to keep the log entry small.
+    let is_member = |node| member(&members, node).is_some();
+    decided.retain(|it| !listing.settles(it.transaction, &it.participants, is_member));
+    let committed = decided.iter().map(|it| (it.transaction.incarnation, it.transaction.xid));
+    let outcome =
+        FailoverOutcome { target: server.id(), incarnation, committed: committed.collect() };
+    let command = ReplicaCommand::RecordOutcome(outcome);
+    server.propose(MetadataCommand::Replicas { node: failed, command }).await
+}
+
+/// Deletes this node's decision rows that its failover has overruled. To be committed before the node
+/// becomes active again, since the log forgets the outcome then. False if the node cannot return yet.
+pub async fn forget_overruled_decisions<S: Server>(server: &mut S) -> Result<bool, S::Error> {
+    let (me, metadata) = (server.id(), server.local_metadata().await?);
+    let Some(outcome) = metadata.failover_outcome(me) else { return Ok(true) };
+    // A server that was frozen may still have a commit under way, whose row is not visible yet.
+    if server.is_deciding().await? {
+        return Ok(false);
+    }
+    let decided = server.decisions().await?.into_iter().map(|it| it.transaction);
+    let overruled: Vec<_> =
+        decided.filter(|it| it.coordinator == me && !outcome.commits(*it)).collect();
+    server.delete_decisions(&overruled).await.map(|()| true)
+}

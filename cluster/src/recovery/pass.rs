@@ -1,0 +1,167 @@
+//! One pass of recovery over all nodes.
+
+use std::collections::BTreeMap;
+
+use super::outcome::decided_by_failover;
+use super::server::{Failure, Peer, Prepared, Server, member, survey};
+use crate::txn::{CoordinatorRecord, Gid, Leftovers, Listing, Verdict, decide};
+
+/// What a pass did.
+#[derive(Debug)]
+pub struct Tally {
+    /// Parts committed or rolled back.
+    pub finished: i64,
+    /// The errors to log, one line each.
+    pub errors: Vec<String>,
+    /// What is left of this node's transactions.
+    pub leftovers: Leftovers,
+    /// What is known of the parts that are prepared here and cannot be decided; `None` if the pass did not look.
+    pub in_doubt: Option<Vec<(Gid, String)>>,
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        Tally { finished: 0, errors: Vec::new(), leftovers: Leftovers::None, in_doubt: None }
+    }
+}
+
+/// A pass under way.
+pub(super) struct Pass<'a, S> {
+    pub server: &'a mut S,
+    /// The members that coordinate and prepare transactions.
+    pub members: Vec<Peer>,
+    /// The prepared parts on all nodes.
+    pub prepared: Vec<Prepared>,
+    pub listing: Listing,
+    pub tally: Tally,
+}
+
+/// Checks every node, and finishes what this one has coordinated, and what is prepared here if nobody else can.
+pub async fn recover<S: Server>(server: &mut S) -> Result<Tally, S::Error> {
+    let all = server.members();
+    let members: Vec<_> = all.iter().copied().filter(|member| !member.is_witness).collect();
+    if members.len() < 2 || member(&members, server.id()).is_none() {
+        return Ok(Tally::default());
+    }
+    if !server.wait_for_followers().await? {
+        // If the standby were promoted, it would not know of what this pass finishes.
+        return Ok(Tally { leftovers: Leftovers::Some, ..Tally::default() });
+    }
+    // Read before the listing: only these may be settled by it.
+    let mut decided = server.decisions().await?;
+    let (prepared, listing, tally) = Default::default();
+    let mut pass = Pass { server, members, prepared, listing, tally };
+    pass.list().await;
+    pass.finish_own().await?;
+    pass.finish_orphans().await?;
+    let is_member = |node| member(&all, node).is_some();
+    decided.retain(|it| pass.listing.settles(it.transaction, &it.participants, is_member));
+    let settled: Vec<_> = decided.iter().map(|decision| decision.transaction).collect();
+    pass.server.delete_decisions(&settled).await?;
+    Ok(pass.tally)
+}
+
+impl<S: Server> Pass<'_, S> {
+    /// Commits a part or rolls it back. After an error the next pass tries again.
+    pub async fn finish(&mut self, part: &Prepared, commits: bool) {
+        let Err(error) = self.server.finish(part, commits).await else {
+            return self.tally.finished += 1;
+        };
+        if part.gid.transaction.coordinator == self.server.id() {
+            self.tally.leftovers = Leftovers::Some;
+        }
+        let (Prepared { gid, node, .. }, reason) = (part, error.message());
+        let error = format!("could not finish transaction \"{gid}\" on node {node}: {reason}");
+        self.tally.errors.push(error);
+    }
+
+    async fn list(&mut self) {
+        // Before the others have recognised this server it may be a copy, and knows nothing that could help them.
+        let is_recognised = self.server.is_confirmed();
+        for &Peer { id, is_down, .. } in &self.members {
+            if !is_recognised && id != self.server.id() {
+                self.tally.leftovers = Leftovers::Some;
+                continue;
+            }
+            match survey(self.server, id, &mut self.listing).await {
+                Ok(found) => self.prepared.extend(found),
+                // An unreachable node is checked again in the next pass.
+                Err(error) if error.is_unreachable() => {}
+                Err(error) => {
+                    self.tally
+                        .errors
+                        .push(format!("could not look at node {id}: {}", error.message()));
+                }
+            }
+            // What is prepared on a node whose partitions have failed over is in no snapshot.
+            if !self.listing.is_complete(id) && (!is_down || self.server.has_partitions(id)) {
+                self.tally.leftovers = Leftovers::Some;
+            }
+        }
+    }
+
+    /// Finishes the transactions that this node has coordinated.
+    async fn finish_own(&mut self) -> Result<(), S::Error> {
+        let me = self.server.id();
+        let is_mine = |part: &mut Prepared| part.gid.transaction.coordinator == me;
+        let mine: Vec<_> = self.prepared.extract_if(.., is_mine).collect();
+        if mine.is_empty() {
+            return Ok(());
+        }
+        // The transaction's end is checked before its row: otherwise a commit in between would look like an abort.
+        let mut outcomes = BTreeMap::new();
+        for transaction in mine.iter().map(|part| part.gid.transaction) {
+            outcomes.insert(transaction, self.server.local_outcome(transaction).await?);
+        }
+        let decided = self.server.decisions().await?;
+        // A commit may have become visible since the pass began, without the followers having it.
+        if mine.iter().any(|part| part.is_old) && !self.server.wait_for_followers().await? {
+            self.tally.leftovers = Leftovers::Some;
+            return Ok(());
+        }
+        for part in &mine {
+            let record = CoordinatorRecord {
+                outcome: outcomes[&part.gid.transaction],
+                has_decision: decided.iter().any(|it| it.transaction == part.gid.transaction),
+            };
+            self.finish_own_part(part, record).await?;
+        }
+        Ok(())
+    }
+
+    async fn finish_own_part(
+        &mut self,
+        part: &Prepared,
+        record: CoordinatorRecord,
+    ) -> Result<(), S::Error> {
+        let Prepared { gid, node, is_old } = part;
+        if !is_old {
+            if self.tally.leftovers == Leftovers::None {
+                self.tally.leftovers = Leftovers::OnlyYoung;
+            }
+            return Ok(());
+        }
+        if gid.token.is_some() {
+            // The DDL queue of the part's node finishes it, as the metadata log decides.
+            self.tally.leftovers = Leftovers::Some;
+            return Ok(());
+        }
+        let verdict = match decided_by_failover(self.server, gid).await? {
+            Some(true) => Verdict::Commit,
+            Some(false) => Verdict::Rollback,
+            None => match decide(record, *is_old) {
+                // The transaction is from a time that this data directory does not remember.
+                Verdict::Undecided => self.decide_with_others(gid).await,
+                verdict => verdict,
+            },
+        };
+        match verdict {
+            Verdict::Wait => {}
+            Verdict::Commit | Verdict::Rollback => self.finish(part, verdict == Verdict::Commit).await,
+            Verdict::Undecided => self.tally.errors.push(format!(
+                "transaction \"{gid}\" is prepared on node {node}, and this node knows nothing of it"
+            )),
+        }
+        Ok(())
+    }
+}
