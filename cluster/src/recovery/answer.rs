@@ -1,10 +1,10 @@
 //! What a node answers when another one asks for a transaction's outcome, and what the other makes of the answers.
 
-use super::outcome::decided_by_failover;
+use super::outcome::{decide_own, decided_by_failover};
 use super::server::{Server, member};
 use crate::NodeId;
 use crate::ddl_log::Fate;
-use crate::txn::{Answer, Gid, LocalOutcome};
+use crate::txn::{Answer, CoordinatorRecord, Gid, Verdict};
 
 /// This node's answer about a transaction. Before it answers "aborted", it makes sure of that.
 pub async fn answer<S: Server>(server: &mut S, gid: &Gid) -> Result<Answer, S::Error> {
@@ -31,20 +31,16 @@ pub async fn answer<S: Server>(server: &mut S, gid: &Gid) -> Result<Answer, S::E
 async fn as_coordinator<S: Server>(server: &mut S, gid: &Gid) -> Result<Answer, S::Error> {
     // The transaction's end is checked before its row: otherwise a commit in between would look like an abort.
     let outcome = server.local_outcome(gid.transaction).await?;
-    let is_committed = server.decision(gid.transaction).await?.is_some();
+    let has_decision = server.decision(gid.transaction).await?.is_some();
     // A failover would undo a commit that the followers lack.
-    if is_committed && !server.wait_for_followers().await? {
+    if has_decision && !server.wait_for_followers().await? {
         return Ok(Answer::Prepared);
     }
-    // Asked last: this node stops waiting for its followers when it learns of its failover.
-    if let Some(answer) = by_failover(server, gid).await? {
-        return Ok(answer);
-    }
-    Ok(match (outcome, is_committed) {
-        (LocalOutcome::InProgress, _) => Answer::Prepared,
-        (_, true) => Answer::Committed,
-        (LocalOutcome::Over, false) => Answer::Aborted,
-        (LocalOutcome::Unknown, false) => Answer::Unknown,
+    Ok(match decide_own(server, gid, CoordinatorRecord { outcome, has_decision }).await? {
+        Verdict::Wait => Answer::Prepared,
+        Verdict::Commit => Answer::Committed,
+        Verdict::Rollback => Answer::Aborted,
+        Verdict::Undecided => Answer::Unknown,
     })
 }
 

@@ -6,7 +6,7 @@
 use super::server::{Failure, Server, member, survey};
 use crate::NodeId;
 use crate::metadata::{FailoverOutcome, LogVersion, Metadata, MetadataCommand, ReplicaCommand};
-use crate::txn::{Gid, Incarnation, Listing};
+use crate::txn::{CoordinatorRecord, Gid, Incarnation, Listing, Verdict, decide};
 
 /// The first version of the log that can record the outcome of a failover.
 const RECORDS_OUTCOMES: LogVersion = LogVersion(3);
@@ -31,6 +31,25 @@ pub async fn decided_by_failover<S: Server>(
         metadata = server.confirmed_metadata().await?;
     }
     Ok(metadata.failover_outcome(coordinator).map(|outcome| outcome.commits(gid.transaction)))
+}
+
+/// What becomes of the parts of a transaction that this node has coordinated. `record` must have been read before this
+/// node's followers confirmed its WAL: the node stops waiting for them when it learns of its failover.
+pub(super) async fn decide_own<S: Server>(
+    server: &mut S,
+    gid: &Gid,
+    record: CoordinatorRecord,
+) -> Result<Verdict, S::Error> {
+    // Before this server is recognised the metadata log does not answer it.
+    if server.is_confirmed()
+        && let Some(is_committed) = decided_by_failover(server, gid).await?
+    {
+        return Ok(if is_committed { Verdict::Commit } else { Verdict::Rollback });
+    }
+    // The node may have returned since the row was read. The log has then forgotten the outcome of its failover, and
+    // the row is deleted if that has overruled it.
+    let has_decision = record.has_decision && server.decision(gid.transaction).await?.is_some();
+    Ok(decide(CoordinatorRecord { has_decision, ..record }, true))
 }
 
 /// Makes this node the promotion target of `failed`, unless the log has one already. Everything that

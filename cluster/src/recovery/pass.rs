@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::outcome::decided_by_failover;
+use super::outcome::decide_own;
 use super::server::{Failure, Peer, Prepared, Server, member, survey};
-use crate::txn::{CoordinatorRecord, Gid, Leftovers, Listing, Verdict, decide};
+use crate::txn::{CoordinatorRecord, Gid, Leftovers, Listing, Verdict};
 
 /// What a pass did.
 #[derive(Debug)]
@@ -146,14 +146,10 @@ impl<S: Server> Pass<'_, S> {
             self.tally.leftovers = Leftovers::Some;
             return Ok(());
         }
-        let verdict = match decided_by_failover(self.server, gid).await? {
-            Some(true) => Verdict::Commit,
-            Some(false) => Verdict::Rollback,
-            None => match decide(record, *is_old) {
-                // The transaction is from a time that this data directory does not remember.
-                Verdict::Undecided => self.decide_with_others(gid).await,
-                verdict => verdict,
-            },
+        let verdict = match decide_own(self.server, gid, record).await? {
+            // The transaction is from a time that this data directory does not remember.
+            Verdict::Undecided => self.decide_with_others(gid).await,
+            verdict => verdict,
         };
         match verdict {
             Verdict::Wait => {}

@@ -1,0 +1,111 @@
+//! What must hold, whatever happens.
+
+use std::collections::BTreeSet;
+use std::iter::Sum;
+use std::rc::Rc;
+
+use crate::postgres::{Partition, Row};
+use crate::process::{Error, Process};
+use crate::world::World;
+
+/// What clients have done and were told.
+#[derive(Default)]
+pub struct History {
+    /// The partitions and the result of each transaction.
+    transactions: Vec<(Vec<Partition>, Result<(), Error>)>,
+    seen: Vec<bool>,
+    fault: Option<String>,
+}
+
+impl History {
+    pub fn begin(&mut self, partitions: &[Partition]) -> Row {
+        self.transactions.push((partitions.to_vec(), Err(Error::NoAnswer)));
+        self.seen.push(false);
+        self.transactions.len() - 1
+    }
+
+    pub fn end(&mut self, row: Row, result: Result<(), Error>) {
+        self.transactions[row].1 = result;
+    }
+
+    pub fn see(&mut self, rows: &BTreeSet<Row>) {
+        rows.iter().for_each(|row| self.seen[*row] = true);
+    }
+
+    pub fn fail(&mut self, fault: String) {
+        self.fault.get_or_insert(fault);
+    }
+}
+
+/// What has happened in one or more runs.
+#[derive(Debug, Default)]
+pub struct Summary {
+    pub acknowledged: u64,
+    /// Transactions whose client got no answer.
+    pub unknown: u64,
+    pub promotions: u64,
+    pub lost_disks: u64,
+}
+
+impl Sum for Summary {
+    fn sum<I: Iterator<Item = Summary>>(all: I) -> Summary {
+        all.fold(Summary::default(), |sum, it| Summary {
+            acknowledged: sum.acknowledged + it.acknowledged,
+            unknown: sum.unknown + it.unknown,
+            promotions: sum.promotions + it.promotions,
+            lost_disks: sum.lost_disks + it.lost_disks,
+        })
+    }
+}
+
+/// What is not well yet; `None` if all nodes serve, and nothing is left to recover.
+pub fn trouble(world: &Rc<World>) -> Option<String> {
+    let (latest, lost) = (world.latest(), world.faults.borrow().lost);
+    world.ids.iter().find_map(|&id| {
+        let process = Process::new(world, id);
+        let trouble = if latest.metadata.is_failing_over(id) {
+            "is failing over"
+        } else if Some(id) == lost {
+            latest.placement.contains(&id).then_some("has lost partitions")?
+        } else if !world.is_up(id)
+            || !process.is_serving()
+            || process.catalog.position != latest.position
+        {
+            "does not serve"
+        } else if !process.node().disk.tables.prepared.is_empty() {
+            "has a prepared transaction"
+        } else {
+            let is_writing = process.node().memory.backends.values().any(|it| !it.is_worker);
+            is_writing.then_some("has an open transaction")?
+        };
+        Some(format!("node {id} {trouble} after healing"))
+    })
+}
+
+/// Compares the rows with what the clients were told and have seen.
+pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String> {
+    let (history, latest) = (world.history.take(), world.latest());
+    if let Some(fault) = history.fault.or(trouble) {
+        return Err(fault);
+    }
+    let lost_disks = world.faults.borrow().lost.is_some().into();
+    let mut summary = Summary { promotions: latest.position.0, lost_disks, ..Summary::default() };
+    for (row, (partitions, result)) in history.transactions.iter().enumerate() {
+        let has_row = |it: &&Partition| {
+            world.node(latest.placement[**it]).disk.tables.rows[it].contains(&row)
+        };
+        let fault = match (partitions.iter().filter(has_row).count(), result) {
+            (0, Ok(())) => "was acknowledged, and is lost",
+            (0, _) if history.seen[row] => "was seen, and is lost",
+            (kept, _) if kept > 0 && kept < partitions.len() => "is kept in part",
+            (1.., Err(Error::Refused(_))) => "was refused, and is kept",
+            _ => {
+                summary.acknowledged += u64::from(result.is_ok());
+                summary.unknown += u64::from(*result == Err(Error::NoAnswer));
+                continue;
+            }
+        };
+        return Err(format!("transaction {row} {fault}"));
+    }
+    Ok(summary)
+}

@@ -1,0 +1,129 @@
+//! What goes wrong during a run. Each seed chooses some kinds of faults, and most of them strike a node between two
+//! steps of a protocol.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use cluster::NodeId;
+
+use crate::executor::Time;
+use crate::world::{LIFETIME, World};
+
+/// The replicas are in sync by then, and the first leases have expired.
+const FIRST_FAULT: Time = 4000;
+const LONGEST_FAULT: Time = 10_000;
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Crash,
+    LostDisk,
+    Freeze,
+    /// One process stands still, as behind a slow disk.
+    Stall,
+    /// The node's clients are terminated.
+    Termination,
+    /// The node reaches no other.
+    Isolation,
+    /// The node's messages to one other are lost.
+    OneWayCut,
+    /// Every prepared transaction seems old from now on.
+    ClockJump,
+}
+
+const KINDS: [Kind; 8] = [
+    Kind::Crash,
+    Kind::LostDisk,
+    Kind::Freeze,
+    Kind::Stall,
+    Kind::Termination,
+    Kind::Isolation,
+    Kind::OneWayCut,
+    Kind::ClockJump,
+];
+
+#[derive(Default)]
+pub struct Faults {
+    /// The faults that strike one node together, and the number of steps until then.
+    armed: Option<(Vec<Kind>, u64)>,
+    /// Until when the messages of one node to another are lost.
+    cuts: BTreeMap<(NodeId, NodeId), Time>,
+    pub has_clock_jumped: bool,
+    /// The node that does not come back, unless the cluster cannot do without it.
+    pub lost: Option<NodeId>,
+}
+
+impl Faults {
+    pub fn is_cut(&self, from: NodeId, to: NodeId, now: Time) -> bool {
+        self.cuts.get(&(from, to)).is_some_and(|until| now < *until)
+    }
+}
+
+/// Arms one fault after the other, until the run's lifetime is over.
+pub async fn cause(world: Rc<World>) {
+    let executor = &world.executor;
+    let choose = |kinds: &[Kind]| executor.choose(kinds).expect("a kind");
+    let kinds: Vec<_> = (0..4).map(|_| choose(&KINDS)).collect();
+    let interval = executor.within(2000..12_000);
+    executor.sleep(FIRST_FAULT).await;
+    while world.now() < LIFETIME {
+        let together = (0..executor.within(1..4)).map(|_| choose(&kinds)).collect();
+        world.faults.borrow_mut().armed = Some((together, executor.within(0..30)));
+        executor.sleep(executor.within(0..interval).min(LIFETIME - world.now())).await;
+    }
+    world.faults.borrow_mut().armed = None;
+    executor.sleep(2 * LONGEST_FAULT).await;
+    // Without a complete failover the node's rows exist nowhere else, which is no fault of the protocols.
+    let latest = world.latest();
+    let is_needed = |id: &mut NodeId| {
+        latest.metadata.failover_outcome(*id).is_none()
+            || latest.placement.contains(id)
+            || world.ids.iter().any(|other| latest.metadata.is_failing_over(*other))
+    };
+    let needed = world.faults.borrow_mut().lost.take_if(is_needed);
+    needed.into_iter().for_each(|id| world.start(id));
+}
+
+/// Lets the armed faults strike if their step has come. Returns for how long the process stands still.
+pub fn at_step(world: &Rc<World>, id: NodeId) -> Time {
+    let mut faults = world.faults.borrow_mut();
+    let Some((kinds, _)) = faults.armed.take_if(|(_, steps)| {
+        let is_due = *steps == 0;
+        *steps = steps.saturating_sub(1);
+        is_due
+    }) else {
+        return 0;
+    };
+    kinds.into_iter().map(|kind| strike(world, &mut faults, id, kind)).max().unwrap_or(0)
+}
+
+fn strike(world: &Rc<World>, faults: &mut Faults, id: NodeId, kind: Kind) -> Time {
+    let (executor, now) = (&world.executor, world.now());
+    let length = executor.within(100..LONGEST_FAULT);
+    world.event(format!("{kind:?} on node {id} for {length} ms"));
+    match kind {
+        Kind::Crash | Kind::LostDisk if !world.node(id).is_running => {}
+        Kind::LostDisk if faults.lost.is_none() => {
+            (faults.lost, world.node(id).is_running) = (Some(id), false)
+        }
+        Kind::Crash | Kind::LostDisk => {
+            world.node(id).is_running = false;
+            let world = world.clone();
+            executor.spawn(None, async move {
+                world.executor.sleep(length).await;
+                world.start(id);
+            });
+        }
+        Kind::Freeze => world.node(id).frozen_until = now + length,
+        Kind::Stall => return length,
+        Kind::Termination => world.node(id).terminate(now, |_| true),
+        Kind::Isolation => {
+            let both_ways = world.ids.iter().flat_map(|other| [(id, *other), (*other, id)]);
+            faults.cuts.extend(both_ways.map(|link| (link, now + length)));
+        }
+        Kind::OneWayCut => {
+            faults.cuts.insert((id, executor.choose(&world.ids).expect("a node")), now + length);
+        }
+        Kind::ClockJump => faults.has_clock_jumped = true,
+    }
+    0
+}

@@ -1,0 +1,93 @@
+//! A whole cluster under one seed: clients commit while nodes crash, freeze, are cut off and lose their disks.
+//!
+//! Time is virtual, one thread runs everything and all chance comes from the seed, so the same seed gives the same run.
+//! `SIMULATION_SEED=n` runs one and prints its events, and `SIMULATION_SEEDS=n` runs that many.
+//!
+//! Real are the protocols of `cluster::recovery`, the state machine of the metadata log, the times of leases, the
+//! supervisor's decisions and the placement of replicas. Simulated are PostgreSQL (`postgres`), Raft (`log`), the
+//! network, and the order of steps of a commit (`clients`) and of the background workers (`workers`, `replicas`).
+
+mod check;
+mod clients;
+mod executor;
+mod faults;
+mod log;
+mod postgres;
+mod process;
+mod replicas;
+mod server;
+mod workers;
+mod world;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use check::Summary;
+use world::{Safeguard, World};
+
+const SEEDS: u64 = 1000;
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+fn run(seed: u64, nodes: Option<u32>, left_out: Option<Safeguard>) -> Result<Summary, String> {
+    let world = World::new(seed, nodes, left_out);
+    let result = world.run();
+    if number("SIMULATION_SEED").is_some() {
+        println!("{}", world.events.borrow().join("\n"));
+    }
+    result.map_err(|fault| format!("{fault}; run it alone with SIMULATION_SEED={seed}"))
+}
+
+/// Runs the first `count` seeds on all cores, and adds up what has happened.
+fn run_all(count: u64, nodes: Option<u32>) -> Summary {
+    let next = AtomicU64::new(0);
+    let work = || {
+        let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        let results = seeds.take_while(|seed| *seed < count).map(|seed| run(seed, nodes, None));
+        results.map(|result| result.unwrap_or_else(|fault| panic!("{fault}"))).sum::<Summary>()
+    };
+    std::thread::scope(|scope| {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().map(|thread| thread.join().expect("no seed fails")).sum()
+    })
+}
+
+#[test]
+fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
+    if let Some(seed) = number("SIMULATION_SEED") {
+        return println!("{:?}", run(seed, None, None).unwrap_or_else(|fault| panic!("{fault}")));
+    }
+    let all = run_all(number("SIMULATION_SEEDS").unwrap_or(SEEDS), None);
+    println!("{all:?}");
+    // A simulation in which nothing happens proves nothing.
+    assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
+}
+
+#[test]
+fn the_same_holds_for_a_hundred_nodes() {
+    let all = run_all(number("SIMULATION_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS), Some(100));
+    println!("{all:?}");
+    assert!(all.acknowledged > 0);
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    let events = |seed| {
+        let world = World::new(seed, None, None);
+        world.run().expect("no fault");
+        world.events.take()
+    };
+    assert!(events(3) == events(3));
+    assert!(events(3) != events(14), "the seed has no effect");
+}
+
+#[test]
+fn each_safeguard_is_needed() {
+    for safeguard in Safeguard::ALL {
+        let found = (0..20 * SEEDS).find_map(|seed| run(seed, None, Some(safeguard)).err());
+        println!("without {safeguard:?}: {found:?}");
+        assert!(found.is_some(), "nothing goes wrong without {safeguard:?}");
+    }
+}

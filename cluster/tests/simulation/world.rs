@@ -1,0 +1,164 @@
+//! The cluster of one run.
+
+use std::cell::{RefCell, RefMut};
+use std::rc::Rc;
+use std::time::Duration;
+
+use cluster::NodeId;
+use cluster::lease::Leases;
+use cluster::txn::Incarnation;
+
+use crate::check::{self, History, Summary};
+use crate::executor::{Executor, Time, Turn};
+use crate::faults::{self, Faults};
+use crate::log::{self, Raft};
+use crate::postgres::Node;
+use crate::workers;
+
+pub const LEASES: Leases = Leases { node_timeout: Duration::from_secs(10), setting: None };
+/// How long clients work and faults happen.
+pub const LIFETIME: Time = 30_000;
+/// The time after that within which all has to be well. A process may stall at the last moment.
+const HEALING: Time = 60_000;
+
+/// A precaution of the product that a run can leave out, to show that the checks find the fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Safeguard {
+    /// The log marks a node down only when its lease has expired.
+    LeaseExpiresFirst,
+    /// A node terminates its clients before its commits stop waiting for the replica that has replaced it.
+    ClientsEndFirst,
+    /// A terminated backend without a lease does not go on after its wait.
+    SilenceAfterTermination,
+    /// A node does not serve while its followers may lack a commit that is visible.
+    UnconfirmedIsHidden,
+    /// A node tells recovery when its followers may lack the end of a part.
+    UnconfirmedIsReported,
+    /// Recovery acts only on a commit that the followers have.
+    RecoveryWaitsForFollowers,
+    /// A PREPARE fails after its node has promised an abort.
+    PromiseBinds,
+    /// A node deletes the decision rows that its failover has overruled before it returns.
+    OverruledRowsAreDeleted,
+}
+
+impl Safeguard {
+    pub const ALL: [Safeguard; 8] = [
+        Safeguard::LeaseExpiresFirst,
+        Safeguard::ClientsEndFirst,
+        Safeguard::SilenceAfterTermination,
+        Safeguard::UnconfirmedIsHidden,
+        Safeguard::UnconfirmedIsReported,
+        Safeguard::RecoveryWaitsForFollowers,
+        Safeguard::PromiseBinds,
+        Safeguard::OverruledRowsAreDeleted,
+    ];
+}
+
+pub struct World {
+    /// A task belongs to an incarnation of a node, or to none.
+    pub executor: Executor<Option<(NodeId, Incarnation)>>,
+    pub ids: Vec<NodeId>,
+    nodes: Vec<RefCell<Node>>,
+    /// The number of replicas that each partition is to have.
+    pub replicas: u16,
+    pub raft: RefCell<Raft>,
+    pub faults: RefCell<Faults>,
+    pub history: RefCell<History>,
+    pub events: RefCell<Vec<String>>,
+    left_out: Option<Safeguard>,
+}
+
+impl World {
+    /// A cluster of three to five nodes, or of `count`, with one partition on each.
+    pub fn new(seed: u64, count: Option<u32>, left_out: Option<Safeguard>) -> Rc<World> {
+        let executor = Executor::new(seed);
+        let count = count.unwrap_or_else(|| executor.within(3..6) as u32);
+        let ids: Vec<_> = (1..=count).map(NodeId).collect();
+        let node = |partition| {
+            let (incarnation, disk, memory) =
+                (Incarnation(0), Default::default(), Default::default());
+            let mut node = Node { incarnation, is_running: false, frozen_until: 0, disk, memory };
+            node.disk.tables.rows.entry(partition).or_default();
+            RefCell::new(node)
+        };
+        Rc::new(World {
+            nodes: (0..ids.len()).map(node).collect(),
+            replicas: executor.within(1..3) as u16,
+            raft: RefCell::new(Raft::new(&ids)),
+            faults: RefCell::default(),
+            history: RefCell::default(),
+            events: RefCell::default(),
+            executor,
+            ids,
+            left_out,
+        })
+    }
+
+    pub fn run(self: &Rc<World>) -> Result<Summary, String> {
+        self.ids.iter().for_each(|id| self.start(*id));
+        self.executor.spawn(None, log::lead(self.clone()));
+        self.executor.spawn(None, faults::cause(self.clone()));
+        self.run_until(LIFETIME);
+        let trouble = loop {
+            self.run_until(self.now() + 1000);
+            let trouble = check::trouble(self);
+            if trouble.is_none() || self.now() > LIFETIME + HEALING {
+                break trouble;
+            }
+        };
+        self.executor.clear();
+        check::verdict(self, trouble)
+    }
+
+    fn run_until(&self, end: Time) {
+        self.executor.run_until(end, |owner| {
+            let Some((id, incarnation)) = *owner else { return Turn::Run };
+            match &*self.node(id) {
+                node if !node.is_running || node.incarnation != incarnation => Turn::Drop,
+                node if node.frozen_until > self.now() => Turn::Later(node.frozen_until),
+                _ => Turn::Run,
+            }
+        });
+    }
+
+    pub fn start(self: &Rc<World>, id: NodeId) {
+        self.event(format!("node {id} starts"));
+        self.node(id).start(self.now());
+        workers::start(self, id);
+    }
+
+    pub fn now(&self) -> Time {
+        self.executor.now()
+    }
+
+    pub fn node(&self, id: NodeId) -> RefMut<'_, Node> {
+        self.nodes[id.0 as usize - 1].borrow_mut()
+    }
+
+    /// Whether a node's server runs and is not frozen.
+    pub fn is_up(&self, id: NodeId) -> bool {
+        let node = self.node(id);
+        node.is_running && node.frozen_until <= self.now()
+    }
+
+    pub fn can_send(&self, from: NodeId, to: NodeId) -> bool {
+        from == to || !self.faults.borrow().is_cut(from, to, self.now())
+    }
+
+    /// Whether two nodes are up and can call each other.
+    pub fn are_linked(&self, one: NodeId, other: NodeId) -> bool {
+        self.is_up(one)
+            && self.is_up(other)
+            && self.can_send(one, other)
+            && self.can_send(other, one)
+    }
+
+    pub fn has(&self, safeguard: Safeguard) -> bool {
+        self.left_out != Some(safeguard)
+    }
+
+    pub fn event(&self, text: String) {
+        self.events.borrow_mut().push(format!("{:>6} {text}", self.now()));
+    }
+}
