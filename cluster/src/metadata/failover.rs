@@ -131,6 +131,10 @@ impl Metadata {
         if !self.is_failing_over(id) {
             return Err(Refusal::NotInState { id, wanted: NodeState::Down });
         }
+        // Two nodes that are each other's targets would wait for each other's return.
+        if self.is_down(outcome.target) {
+            return Err(Refusal::NotInState { id: outcome.target, wanted: NodeState::Active });
+        }
         self.failover_outcomes.entry(id).or_insert(outcome);
         Ok(())
     }

@@ -39,6 +39,8 @@ pub enum ReplicaCommand {
     },
     /// Begins the failover of a node that is down. The node cannot return before it ends.
     BeginTakeover,
+    /// Lets the node return after all. Accepted only before its failover has an outcome; the replicas stay in sync.
+    LiftFence,
     /// Settles the transactions that the node has coordinated. Accepted only during its failover.
     RecordOutcome(FailoverOutcome),
     /// The failover is over, and the node may return.
@@ -89,6 +91,12 @@ impl Metadata {
                     return Err(Refusal::NotInState { id, wanted: NodeState::Down });
                 }
                 self.replica_nodes.entry(id).or_default().are_taking_over = true;
+            }
+            ReplicaCommand::LiftFence => {
+                if self.failover_outcome(id).is_some() {
+                    return Err(Refusal::TakenOver { id });
+                }
+                self.replica_nodes.entry(id).or_default().are_taking_over = false;
             }
             ReplicaCommand::RecordOutcome(outcome) => self.record_outcome(id, outcome)?,
             ReplicaCommand::EndTakeover => {

@@ -100,7 +100,7 @@ impl MetadataCommand {
                 | JobKind::RelieveNode { .. } => LogVersion(2),
             },
             MetadataCommand::Job(_) => LogVersion(1),
-            MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_), .. }
+            MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_) | ReplicaCommand::LiftFence, .. }
             | MetadataCommand::Standby { command: StandbyCommand::SetZone { .. }, .. }
             | MetadataCommand::SetZone { .. }
             | MetadataCommand::AdvanceEpoch { .. }

@@ -2,8 +2,9 @@
 // See `server`.
 #![allow(async_fn_in_trait)]
 
+use super::outcome::{RECORDS_OUTCOMES, step_of};
 use super::server::Log;
-use crate::metadata::{Metadata, MetadataCommand, ReplicaCommand};
+use crate::metadata::{Metadata, ReplicaCommand};
 use crate::sharding::{FailoverPlan, Place, Replicated, Survey, plan_failover};
 use crate::txn::Incarnation;
 use crate::{NodeId, PartitionNumber, TableId};
@@ -53,11 +54,11 @@ pub async fn fail_over<D: FailoverDriver>(
     driver: &mut D,
     node: NodeId,
 ) -> Result<Progress, D::Error> {
-    // A refusal means that the node has returned or was removed, as the next check shows.
-    let step = |command| MetadataCommand::Replicas { node, command };
     let mut damaged = Vec::new();
     loop {
         let metadata = driver.confirmed_metadata().await?;
+        // A step is refused if the situation has changed, as the next turn shows.
+        let step = |command| step_of(&metadata, node, command);
         if !metadata.is_failing_over(node) && !metadata.needs_failover(node) {
             let reason = format!("node {node} is back, or has no replicas in sync any more");
             return Ok(Progress::Over(reason));
@@ -70,6 +71,13 @@ pub async fn fail_over<D: FailoverDriver>(
         }
         let planned = plan(driver, &metadata, node, &damaged).await?;
         if let Some(reason) = reason_to_wait(node, &planned) {
+            // The node's return ends every wait, also that of a replica node which in turn waits for this node.
+            if metadata.is_failing_over(node)
+                && metadata.failover_outcome(node).is_none()
+                && metadata.version() >= RECORDS_OUTCOMES
+            {
+                driver.propose(step(ReplicaCommand::LiftFence)).await?;
+            }
             return Ok(Progress::Waiting(reason));
         }
         if !metadata.is_failing_over(node) {
@@ -77,8 +85,9 @@ pub async fn fail_over<D: FailoverDriver>(
             driver.propose(step(ReplicaCommand::BeginTakeover)).await?;
         } else if let Some(replica_node) = finish(driver, &metadata, node, &planned).await? {
             damaged.push(replica_node);
-        } else if let Some(left) = promote(driver, node, &planned, &damaged).await? {
-            driver.propose(step(ReplicaCommand::EndTakeover)).await?;
+        } else if let Some(left) = promote(driver, node, &planned, &damaged).await?
+            && driver.propose(step(ReplicaCommand::EndTakeover)).await?
+        {
             return Ok(Progress::Over(match left {
                 0 => String::new(),
                 _ => {

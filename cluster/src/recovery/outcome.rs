@@ -9,7 +9,21 @@ use crate::metadata::{FailoverOutcome, LogVersion, Metadata, MetadataCommand, Re
 use crate::txn::{CoordinatorRecord, Gid, Incarnation, Listing, Verdict, decide};
 
 /// The first version of the log that can record the outcome of a failover.
-const RECORDS_OUTCOMES: LogVersion = LogVersion(3);
+pub(super) const RECORDS_OUTCOMES: LogVersion = LogVersion(3);
+
+/// A step of a node's failover that was decided by `metadata`. The log refuses it if any node has been marked down or
+/// has returned since: a process that was frozen must not take it in a later failover.
+pub(super) fn step_of(
+    metadata: &Metadata,
+    node: NodeId,
+    command: ReplicaCommand,
+) -> MetadataCommand {
+    let step = MetadataCommand::Replicas { node, command };
+    match metadata.version() >= RECORDS_OUTCOMES {
+        true => MetadataCommand::InEpoch(metadata.epoch(), Box::new(step)),
+        false => step,
+    }
+}
 
 /// Whether a failover of its coordinator has committed a transaction; `None` if no failover has
 /// settled it. A part of the transaction must have been seen prepared before the call.
@@ -53,7 +67,7 @@ pub(super) async fn decide_own<S: Server>(
 }
 
 /// Makes this node the promotion target of `failed`, unless the log has one already. Everything that
-/// was received from that node must have been applied. False if the node is not failing over any more.
+/// was received from that node must have been applied. False if the situation has changed since `metadata`.
 pub async fn record_outcome<S: Server>(
     server: &mut S,
     metadata: &Metadata,
@@ -78,8 +92,7 @@ pub async fn record_outcome<S: Server>(
     let committed = decided.iter().map(|it| (it.transaction.incarnation, it.transaction.xid));
     let outcome =
         FailoverOutcome { target: server.id(), incarnation, committed: committed.collect() };
-    let command = ReplicaCommand::RecordOutcome(outcome);
-    server.propose(MetadataCommand::Replicas { node: failed, command }).await
+    server.propose(step_of(metadata, failed, ReplicaCommand::RecordOutcome(outcome))).await
 }
 
 /// Deletes this node's decision rows that its failover has overruled. To be committed before the node

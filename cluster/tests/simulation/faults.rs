@@ -16,6 +16,8 @@ const LONGEST_FAULT: Time = 10_000;
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Crash,
+    /// The server is restarted at once, and crashes again.
+    Relapse,
     LostDisk,
     Freeze,
     /// One process stands still, as behind a slow disk.
@@ -26,12 +28,16 @@ enum Kind {
     Isolation,
     /// The node's messages to one other are lost.
     OneWayCut,
+    /// The node sends no changes to its replica nodes.
+    StalledStreams,
     /// Every prepared transaction seems old from now on.
     ClockJump,
 }
 
-const KINDS: [Kind; 8] = [
+const KINDS: [Kind; 10] = [
     Kind::Crash,
+    Kind::Relapse,
+    Kind::StalledStreams,
     Kind::LostDisk,
     Kind::Freeze,
     Kind::Stall,
@@ -47,6 +53,10 @@ pub struct Faults {
     armed: Option<(Vec<Kind>, u64)>,
     /// Until when the messages of one node to another are lost.
     cuts: BTreeMap<(NodeId, NodeId), Time>,
+    /// Whether only the steps after the commit record of a distributed transaction count.
+    aims_at_commits: bool,
+    /// Until when the streams of a node stand still.
+    pub stalled_streams: BTreeMap<NodeId, Time>,
     pub has_clock_jumped: bool,
     /// The node that does not come back, unless the cluster cannot do without it.
     pub lost: Option<NodeId>,
@@ -67,7 +77,8 @@ pub async fn cause(world: Rc<World>) {
     executor.sleep(FIRST_FAULT).await;
     while world.now() < LIFETIME {
         let together = (0..executor.within(1..4)).map(|_| choose(&kinds)).collect();
-        world.faults.borrow_mut().armed = Some((together, executor.within(0..30)));
+        world.faults.borrow_mut().aims_at_commits = executor.one_in(2);
+        world.faults.borrow_mut().armed = Some((together, executor.within(0..20)));
         executor.sleep(executor.within(0..interval).min(LIFETIME - world.now())).await;
     }
     world.faults.borrow_mut().armed = None;
@@ -84,8 +95,11 @@ pub async fn cause(world: Rc<World>) {
 }
 
 /// Lets the armed faults strike if their step has come. Returns for how long the process stands still.
-pub fn at_step(world: &Rc<World>, id: NodeId) -> Time {
+pub fn at_step(world: &Rc<World>, id: NodeId, is_in_commit: bool) -> Time {
     let mut faults = world.faults.borrow_mut();
+    if faults.aims_at_commits && !is_in_commit {
+        return 0;
+    }
     let Some((kinds, _)) = faults.armed.take_if(|(_, steps)| {
         let is_due = *steps == 0;
         *steps = steps.saturating_sub(1);
@@ -101,18 +115,27 @@ fn strike(world: &Rc<World>, faults: &mut Faults, id: NodeId, kind: Kind) -> Tim
     let length = executor.within(100..LONGEST_FAULT);
     world.event(format!("{kind:?} on node {id} for {length} ms"));
     match kind {
-        Kind::Crash | Kind::LostDisk if !world.node(id).is_running => {}
+        Kind::Crash | Kind::Relapse | Kind::LostDisk if !world.node(id).is_running => {}
         Kind::LostDisk if faults.lost.is_none() => {
             (faults.lost, world.node(id).is_running) = (Some(id), false)
         }
-        Kind::Crash | Kind::LostDisk => {
+        Kind::Crash | Kind::Relapse | Kind::LostDisk => {
             world.node(id).is_running = false;
             let world = world.clone();
             executor.spawn(None, async move {
+                if matches!(kind, Kind::Relapse) {
+                    world.start(id);
+                    world.executor.sleep(world.executor.within(0..1500)).await;
+                    // Another fault may have stopped the server meanwhile, and starts it again.
+                    if !std::mem::take(&mut world.node(id).is_running) {
+                        return;
+                    }
+                }
                 world.executor.sleep(length).await;
                 world.start(id);
             });
         }
+        Kind::StalledStreams => drop(faults.stalled_streams.insert(id, now + length)),
         Kind::Freeze => world.node(id).frozen_until = now + length,
         Kind::Stall => return length,
         Kind::Termination => world.node(id).terminate(now, |_| true),

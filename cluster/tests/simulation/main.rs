@@ -1,7 +1,7 @@
 //! A whole cluster under one seed: clients commit while nodes crash, freeze, are cut off and lose their disks.
 //!
 //! Time is virtual, one thread runs everything and all chance comes from the seed, so the same seed gives the same run.
-//! `SIMULATION_SEED=n` runs one and prints its events, and `SIMULATION_SEEDS=n` runs that many.
+//! `CLUSTER_SEED=n` runs one and prints its events, and `CLUSTER_SEEDS=n` runs that many.
 //!
 //! Real are the protocols of `cluster::recovery`, the state machine of the metadata log, the times of leases, the
 //! supervisor's decisions and the placement of replicas. Simulated are PostgreSQL (`postgres`), Raft (`log`), the
@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use check::Summary;
 use world::{Safeguard, World};
 
-const SEEDS: u64 = 1000;
+const SEEDS: u64 = 3000;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -33,10 +33,10 @@ fn number(name: &str) -> Option<u64> {
 fn run(seed: u64, nodes: Option<u32>, left_out: Option<Safeguard>) -> Result<Summary, String> {
     let world = World::new(seed, nodes, left_out);
     let result = world.run();
-    if number("SIMULATION_SEED").is_some() {
+    if number("CLUSTER_SEED").is_some() {
         println!("{}", world.events.borrow().join("\n"));
     }
-    result.map_err(|fault| format!("{fault}; run it alone with SIMULATION_SEED={seed}"))
+    result.map_err(|fault| format!("{fault}; run it alone with CLUSTER_SEED={seed}"))
 }
 
 /// Runs the first `count` seeds on all cores, and adds up what has happened.
@@ -56,10 +56,10 @@ fn run_all(count: u64, nodes: Option<u32>) -> Summary {
 
 #[test]
 fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
-    if let Some(seed) = number("SIMULATION_SEED") {
+    if let Some(seed) = number("CLUSTER_SEED") {
         return println!("{:?}", run(seed, None, None).unwrap_or_else(|fault| panic!("{fault}")));
     }
-    let all = run_all(number("SIMULATION_SEEDS").unwrap_or(SEEDS), None);
+    let all = run_all(number("CLUSTER_SEEDS").unwrap_or(SEEDS), None);
     println!("{all:?}");
     // A simulation in which nothing happens proves nothing.
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
@@ -67,7 +67,7 @@ fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
 
 #[test]
 fn the_same_holds_for_a_hundred_nodes() {
-    let all = run_all(number("SIMULATION_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS), Some(100));
+    let all = run_all(number("CLUSTER_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS), Some(100));
     println!("{all:?}");
     assert!(all.acknowledged > 0);
 }
@@ -86,7 +86,7 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn each_safeguard_is_needed() {
     for safeguard in Safeguard::ALL {
-        let found = (0..20 * SEEDS).find_map(|seed| run(seed, None, Some(safeguard)).err());
+        let found = (0..10 * SEEDS).find_map(|seed| run(seed, None, Some(safeguard)).err());
         println!("without {safeguard:?}: {found:?}");
         assert!(found.is_some(), "nothing goes wrong without {safeguard:?}");
     }

@@ -87,7 +87,7 @@ impl Process {
 
     /// Lets other things happen between two steps of a protocol. Faults are aimed at these moments.
     pub async fn step(&self) {
-        self.sleep(faults::at_step(&self.world, self.id)).await;
+        self.sleep(faults::at_step(&self.world, self.id, false)).await;
     }
 
     /// Has a new process of another node do some work, which goes on if the caller has given up.
@@ -151,7 +151,8 @@ impl Process {
         let position = self.write(xid, &record)?;
         let terminated_at = || self.node().memory.backends[&xid].terminated_at;
         let is_cut_short = || terminated_at().is_some_and(|at| self.now() > at + TERMINATION_DELAY);
-        self.step().await;
+        let is_decision = matches!(record, Record::Commit(_, Some(_)) | Record::Finish(..));
+        self.sleep(faults::at_step(&self.world, self.id, is_decision)).await;
         let mut is_flushed = false;
         let is_over = || {
             is_flushed = self.node().followers_have(position + 1);

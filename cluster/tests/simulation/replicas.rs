@@ -103,7 +103,10 @@ pub async fn receive(process: Process) {
         {
             let (mut source, mut holder) = (world.node(id), process.node());
             let replicas = holder.disk.replicas.get_mut(&id).expect("listed");
-            let Some(stream) = source.disk.streams.get_mut(&me) else { continue };
+            let is_stalled = world.faults.borrow().stalled_streams.get(&id) > Some(&process.now());
+            let Some(stream) = source.disk.streams.get_mut(&me).filter(|_| !is_stalled) else {
+                continue;
+            };
             stream.flushed = Some((replicas.received, process.now()));
             for record in &source.disk.wal[replicas.received..] {
                 replicas.tables.apply(record.clone(), process.now());

@@ -36,7 +36,7 @@ pub fn decided_elsewhere(gid: &Gid, failed: NodeId) -> Result<Option<bool>, Repo
     ))
 }
 
-/// See [`recovery::record_outcome`]. Returns false if the node is not failing over any more.
+/// See [`recovery::record_outcome`].
 pub fn record_outcome(
     metadata: &Metadata,
     failed: NodeId,
