@@ -135,3 +135,15 @@ pub fn tablespace_name_of(rel: Oid) -> String {
     // SAFETY: both lookups take any OID, and the name is a C string or null.
     unsafe { text_of(pg_sys::get_tablespace_name(pg_sys::get_rel_tablespace(rel))) }
 }
+
+/// The transaction that has written a relation's row in `pg_class`; `None` if there is no such relation.
+#[allow(unsafe_code)]
+pub fn relation_xmin(rel: Oid) -> Option<pg_sys::TransactionId> {
+    // SAFETY: the cache returns null or a tuple that is valid until it is released.
+    unsafe {
+        let row = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, rel.into());
+        let xmin = pg_sys::htup::HeapTupleHeaderGetXmin(row.as_ref()?.t_data);
+        pg_sys::ReleaseSysCache(row);
+        Some(xmin)
+    }
+}

@@ -15,7 +15,7 @@ use pg::relation::relation_of;
 use pg::{Report, syscache, transaction};
 use pgrx::prelude::*;
 
-use super::statement_snapshot::renew_snapshot;
+use super::statement_snapshot::{is_in_use, renew_snapshot};
 use crate::catalog::relation::{changed_concurrently, is_leaf_schema};
 use crate::catalog::{Registry, database, last_move_if_known, registry};
 
@@ -54,8 +54,10 @@ pub unsafe fn check_snapshot(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
             return Ok(());
         }
         let registry = registry()?;
+        // A statement's later request must read as its first one did, although another partition of the group has moved.
+        let has_stayed = |rel| is_in_use(statement) && sees_partition(snapshot, rel);
         for entry in tables {
-            if is_too_old(snapshot, &registry, (*entry).relid) {
+            if is_too_old(snapshot, &registry, (*entry).relid) && !has_stayed((*entry).relid) {
                 let is_fixed = transaction::isolation() >= pg_sys::XACT_REPEATABLE_READ;
                 if is_fixed || !renew_snapshot(statement) {
                     return Err(too_old(&registry, (*entry).relid));
@@ -106,6 +108,15 @@ unsafe fn is_too_old(snapshot: pg_sys::Snapshot, registry: &Registry, rel: pg_sy
         .map(|(_, by)| *by)
         .chain(registry.switched_by(rel))
         .any(|by| unsafe { !sees(snapshot, by) })
+}
+
+/// Whether a relation is a partition that was here when the snapshot was taken. Attaching it changes its row in `pg_class`.
+///
+/// SAFETY: `snapshot` is valid.
+unsafe fn sees_partition(snapshot: pg_sys::Snapshot, rel: pg_sys::Oid) -> bool {
+    let defined_by = syscache::relation_xmin(rel).filter(|_| is_leaf_schema(rel));
+    // SAFETY: the snapshot is valid.
+    defined_by.is_some_and(|xid| unsafe { !pg_sys::XidInMVCCSnapshot(xid, snapshot) })
 }
 
 /// Whether an entry is a user's relation, not a catalogue.

@@ -1,17 +1,36 @@
 //! Replaces the snapshot of a statement that is about to be started.
 #![allow(unsafe_code)]
 
+use std::ffi::CStr;
+
+use cluster::txn::SnapshotName;
 use pg::lists::cells;
 use pgrx::prelude::*;
 
 /// Gives a statement a snapshot taken now; false if its own is in use elsewhere,
 /// too, as that of a stable function, which is its caller's.
 ///
+/// A request for the newest version of a row needs none, and keeps its own: a later snapshot would not see the version
+/// that the search begins with, and the row would count as deleted.
+///
 /// # Safety
 /// `statement` is about to be started.
 pub unsafe fn renew_snapshot(statement: *mut pg_sys::QueryDesc) -> bool {
     // SAFETY: `statement` has its snapshot and has not been started yet.
-    unsafe { exchange(statement, || pg_sys::GetTransactionSnapshot()) }
+    unsafe {
+        asks_for_newest(statement) || exchange(statement, || pg_sys::GetTransactionSnapshot())
+    }
+}
+
+/// SAFETY: `statement` is valid.
+unsafe fn asks_for_newest(statement: *mut pg_sys::QueryDesc) -> bool {
+    // SAFETY: a statement of the portal has an active portal, whose name is a C string.
+    unsafe {
+        is_the_portals(&*statement)
+            && CStr::from_ptr((*pg_sys::ActivePortal).name)
+                .to_str()
+                .is_ok_and(SnapshotName::is_for_newest)
+    }
 }
 
 /// Renews the active snapshot, with which a utility statement reads; false if there is none.
