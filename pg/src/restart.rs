@@ -79,6 +79,15 @@ impl Restart {
         }
     }
 
+    /// Whether `ExecutorRun` follows `ExecutorStart` directly. The portal of a SELECT reads the started plan in between.
+    ///
+    /// # Safety
+    /// The portal is still active.
+    pub unsafe fn runs_at_once(&self) -> bool {
+        // SAFETY: an active portal is valid.
+        unsafe { (*self.portal).strategy != PortalStrategy::PORTAL_ONE_SELECT }
+    }
+
     /// Whether the client would not notice a rollback: it has no row of the statement, and no other open portal.
     ///
     /// # Safety
@@ -101,8 +110,8 @@ impl Restart {
         // What belonged to its resource owner is forgotten here.
         unsafe {
             let (portal, statement) = (self.portal, self.statement);
-            if self.columns.is_null() && !(*statement).tupDesc.is_null() {
-                self.columns = pg_sys::CreateTupleDescCopy((*statement).tupDesc);
+            if self.columns.is_null() && !(*portal).tupDesc.is_null() {
+                self.columns = pg_sys::CreateTupleDescCopy((*portal).tupDesc);
             }
             if (*portal).strategy == PortalStrategy::PORTAL_ONE_SELECT {
                 (*portal).tupDesc = self.columns;

@@ -40,7 +40,7 @@ pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
 }
 
 /// A number that grows whenever a node is marked down, and when a failover begins or ends.
-pub fn changes() -> u32 {
+fn changes() -> u32 {
     OUTAGES.all().iter().map(|slot| slot.number.load(Ordering::Relaxed)).max().unwrap_or(0)
 }
 

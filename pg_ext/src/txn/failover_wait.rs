@@ -3,11 +3,12 @@
 //! A promotion needs the locks of the statements that wait for it. So only the first statement of a transaction can
 //! wait: rolling it back loses nothing. `pg::restart` does that, and `entry::hooks::executor_run` has the loop.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use cluster::NodeId;
 use cluster::metadata::Outlook;
+use cluster::{LogIndex, NodeId};
 use pg::lists::{cells, entry_at};
+use pg::restart::{Restart, catch_error};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::wait::{WaitEvent, sleep};
 use pg::{Error, Report, SqlState, functions, syscache, transaction};
@@ -18,6 +19,7 @@ use crate::node::session_kind::is_known_user_session;
 use crate::node::{log_client, outages, serving};
 use crate::settings;
 use crate::timeouts::FAILOVER_WAIT_POLL_INTERVAL;
+use crate::txn::advisory;
 
 /// Volatile built-in functions that may be called again.
 const REPEATABLE_FUNCTIONS: [&str; 8] = [
@@ -36,6 +38,8 @@ thread_local! {
     static HAS_WORKED: TxnLocal<bool> = const { TxnLocal::unset() };
     /// The error of a statement's start, with the address of that statement.
     static POSTPONED: TxnLocal<Option<(usize, Error)>> = const { TxnLocal::unset() };
+    /// The error that has left a statement's plan half initialized, with the address of that statement.
+    static FAILED_START: TxnLocal<Option<(usize, *mut pg_sys::ErrorData)>> = const { TxnLocal::unset() };
 }
 
 /// Records that the transaction has done something that a rollback would lose. Raises nothing.
@@ -48,16 +52,43 @@ pub fn may_wait() -> bool {
     serving::may_any_fail_over()
         && is_known_user_session()
         && !settings::failover_wait().is_zero()
-        && transaction::isolation() == pg_sys::XACT_READ_COMMITTED
+        && transaction::isolation() < pg_sys::XACT_REPEATABLE_READ
         && !HAS_WORKED.with_current(|has_worked| *has_worked)
         && transaction::xid_if_any() == pg_sys::InvalidTransactionId
+        // The node may have taken the lock with it, which the client has to hear before anything more is done.
+        && !advisory::holds_any()
 }
 
 /// Whether a failover or the loss of a node may be the cause of an error. The outcome of the statement is known to be a
 /// rollback. Raises nothing.
-pub fn may_be_cured(error: SqlState) -> bool {
+fn may_be_cured(error: SqlState) -> bool {
     [SqlState::UNABLE_TO_ESTABLISH_CONNECTION, SqlState::CONNECTION_FAILURE].contains(&error)
         || error == SqlState::SERIALIZATION_FAILURE && outages::going_on().next().is_some()
+}
+
+/// Runs `work`, and returns its error if waiting may cure that and the client would not notice a rollback.
+///
+/// # Safety
+/// As for [`catch_error`].
+#[allow(unsafe_code)]
+pub unsafe fn catch_curable(
+    restart: &Restart,
+    work: impl FnOnce() + Copy,
+) -> Option<*mut pg_sys::ErrorData> {
+    // SAFETY: the second function is called after an error of `work`.
+    unsafe { catch_error(work, |it| may_be_cured(it) && restart.is_unnoticed()) }
+}
+
+/// Keeps a [caught](catch_curable) error of a plan's initialization for `ExecutorRun`, which comes next and must not run
+/// that plan. Raises nothing.
+pub fn note_failed_start(statement: *mut pg_sys::QueryDesc, error: *mut pg_sys::ErrorData) {
+    FAILED_START.with_current(|failed| *failed = Some((statement.addr(), error)));
+}
+
+/// Returns the error that [`note_failed_start`] keeps for this statement, and forgets it. Raises nothing.
+pub fn take_failed_start(statement: *mut pg_sys::QueryDesc) -> Option<*mut pg_sys::ErrorData> {
+    let failed = FAILED_START.with_current(|it| it.take_if(|(of, _)| *of == statement.addr()));
+    failed.map(|(_, error)| error)
 }
 
 /// Keeps an error of a statement's start until the statement runs, if waiting may cure it. `PortalStart` does not allow
@@ -86,21 +117,21 @@ pub fn take_postponed(statement: *mut pg_sys::QueryDesc) -> Result<(), Error> {
 #[derive(Clone, Copy)]
 pub struct Patience {
     deadline: Instant,
-    /// [`outages::changes`] when no failover was to be expected any more.
-    outage: Option<u32>,
+    /// The position of the metadata log when no failover was to be expected any more.
+    settled_at: Option<LogIndex>,
 }
 
 impl Patience {
     /// Begins to count `shardman.failover_wait`.
     pub fn begin() -> Patience {
-        Patience { deadline: Instant::now() + settings::failover_wait(), outage: None }
+        Patience { deadline: Instant::now() + settings::failover_wait(), settled_at: None }
     }
 
     /// Waits until another attempt may succeed, and returns false if none will in time. `lost` are the nodes that the
     /// last attempt could not reach; without any, a failover has canceled it.
     pub fn wait(&mut self, lost: &[NodeId]) -> Result<bool, Report> {
         while Instant::now() < self.deadline {
-            let metadata = log_client::local_metadata()?;
+            let (index, metadata) = log_client::ask_log(LogIndex(0), Duration::ZERO)?;
             let suspects = metadata.nodes().map(|node| node.id);
             let outlook = match lost {
                 [] => suspects
@@ -115,9 +146,7 @@ impl Patience {
                     return Ok(true);
                 }
                 // The failover may have ended during the attempt.
-                Outlook::Settled => {
-                    return Ok(self.outage.replace(outages::changes()) != self.outage);
-                }
+                Outlook::Settled => return Ok(self.settled_at.replace(index) != Some(index)),
             }
         }
         Ok(false)

@@ -5,10 +5,10 @@
 use std::cell::Cell;
 
 use pg::compat::{Run, RunHook, raw};
-use pg::restart::{Restart, catch_error};
+use pg::restart::Restart;
 use pgrx::prelude::*;
 
-use crate::txn::failover_wait::{self, Patience, may_be_cured, may_repeat};
+use crate::txn::failover_wait::{self, Patience, catch_curable, may_repeat};
 use crate::txn::{deadlock, statement_snapshot};
 
 static mut PREVIOUS: pg_sys::ExecutorRun_hook_type = None;
@@ -27,15 +27,19 @@ impl RunHook for Hook {
     unsafe fn run(run: Run) {
         // SAFETY: PostgreSQL passes a started statement to its hook.
         unsafe {
+            if let Some(error) = failover_wait::take_failed_start(run.statement) {
+                match Restart::of(run.statement) {
+                    Some(restart) => return repeat(run, restart, error),
+                    None => raw::ReThrowError(error),
+                }
+            }
             if !statement_snapshot::is_the_portals(&*run.statement) {
                 return run.call(PREVIOUS);
             }
             let restart = if failover_wait::may_wait() { Restart::of(run.statement) } else { None };
             failover_wait::note_work();
             let Some(restart) = restart else { return attempt(run) };
-            if let Some(error) =
-                catch_error(|| attempt(run), |it| may_be_cured(it) && restart.is_unnoticed())
-            {
+            if let Some(error) = catch_curable(&restart, || attempt(run)) {
                 repeat(run, restart, error);
             }
         }
@@ -75,7 +79,7 @@ unsafe fn repeat(run: Run, mut restart: Restart, mut error: *mut pg_sys::ErrorDa
                     attempt(run);
                 }
             };
-            match catch_error(again, |it| may_be_cured(it) && restart.is_unnoticed()) {
+            match catch_curable(&restart, again) {
                 Some(next) => raw::FreeErrorData(std::mem::replace(&mut error, next)),
                 None if is_started.get() => return,
                 None => raw::ReThrowError(error),

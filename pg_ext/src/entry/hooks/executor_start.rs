@@ -50,14 +50,15 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if is_run && let Some(query) = check_plans::query_of(statement) {
             pg::callback(|| Ok(check_plans::compare(&*statement, query)?));
         }
-        let may_wait = is_run && failover_wait::may_wait() && Restart::of(statement).is_some();
+        let restart =
+            (is_run && failover_wait::may_wait()).then(|| Restart::of(statement)).flatten();
         if failover_wait::has_postponed(statement) {
             // The error is that of a portal that was never run.
             guarded(|| drop(failover_wait::take_postponed(statement)));
         }
-        let or_postpone = |error| match may_wait {
-            true => failover_wait::postpone(statement, error),
-            false => Err(error),
+        let or_postpone = |error| match restart {
+            Some(_) => failover_wait::postpone(statement, error),
+            None => Err(error),
         };
         let has_named_snapshot = statement_snapshot::concerns(statement);
         if has_named_snapshot {
@@ -110,9 +111,18 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if let Some(taken) = taken {
             taken.before_start(statement);
         }
-        match PREVIOUS {
+        let initialize = || match PREVIOUS {
             Some(previous) => previous(statement, flags),
             None => raw::standard_ExecutorStart(statement, flags),
+        };
+        // The plan of a write opens its sessions when it is initialized.
+        match restart.filter(|it| it.runs_at_once()) {
+            Some(restart) => {
+                if let Some(error) = failover_wait::catch_curable(&restart, initialize) {
+                    return failover_wait::note_failed_start(statement, error);
+                }
+            }
+            None => initialize(),
         }
         if let Some(taken) = taken {
             guarded(|| taken.after_start((*statement).estate));

@@ -216,9 +216,14 @@ pub(super) fn release_scheduled() -> Result<bool, Report> {
     released.into_iter().try_fold(false, |any, one| Ok(any | one?))
 }
 
+/// Whether this session holds a lock. Raises no error.
+pub fn holds_any() -> bool {
+    !HELD.with_borrow(Vec::is_empty)
+}
+
 /// Whether locks are to be checked before the statement goes on. Raises no error.
 pub fn is_check_due() -> bool {
-    let has_none = HELD.with_borrow(Vec::is_empty) && TO_RELEASE.with_borrow(Vec::is_empty);
+    let has_none = !holds_any() && TO_RELEASE.with_borrow(Vec::is_empty);
     !has_none && CHECKED_IN.get() != current_statement()
 }
 

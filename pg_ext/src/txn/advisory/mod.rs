@@ -30,7 +30,9 @@ use crate::rpc::query::{Argument, RemoteQuery};
 use crate::settings;
 use held::{Held, Place};
 
-pub use held::{at_subtransaction, at_transaction, check_locks, is_check_due, release_all};
+pub use held::{
+    at_subtransaction, at_transaction, check_locks, holds_any, is_check_due, release_all,
+};
 
 /// Values of the lock tag's field in which PostgreSQL distinguishes a single key from a pair of keys.
 const ONE_NUMBER: u16 = 0x5331;

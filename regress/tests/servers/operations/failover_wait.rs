@@ -133,10 +133,42 @@ fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_write_that_connects_before_it_runs_waits_too() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let copies: Client<'_> = &|session, _| {
+        session.run("CREATE TEMP TABLE copied (id bigint)")?;
+        let sql =
+            format!("INSERT INTO copied SELECT id FROM {T} WHERE id BETWEEN 1 AND 100 AND v = 0");
+        ensure!(session.answer(&sql)?.counts[0] > 0);
+        ensure!(session.integer("SELECT count(*) - count(DISTINCT id) FROM copied")? == 0);
+        Ok(())
+    };
+    let moves: Client<'_> = &|session, key| {
+        let sql = format!("UPDATE {T} SET id = -id WHERE id = {key} RETURNING id");
+        ensure!(session.integer(&sql)? == -key);
+        Ok(())
+    };
+    let chains: Client<'_> = &|session, key| {
+        let sql = format!(
+            "WITH gone AS (DELETE FROM {T} WHERE id + 0 = {key} RETURNING id)
+             INSERT INTO {T} SELECT -id, 5 FROM gone"
+        );
+        ensure!(session.answer(&sql)?.counts == [1] && value_of(session, -key)? == 5);
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[&|_, _| Ok(()), copies, moves, chains])
+}
+
+#[test]
 fn a_statement_is_not_repeated_if_a_rollback_would_be_noticed() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     one.run("CREATE FUNCTION mails() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'")?;
     one.run(&format!("CREATE TRIGGER mails BEFORE DELETE ON {T} EXECUTE FUNCTION mails()"))?;
+    one.run(&format!(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION value_of(key bigint) RETURNS bigint STABLE LANGUAGE plpgsql
+         AS 'BEGIN RETURN (SELECT v FROM {T} WHERE id = key); END'"
+    ))?;
     let fails = |session: &Session, sql: String| {
         let failure = session.failure(&sql)?;
         ensure!(["08001", "08006", "40001"].contains(&failure.code().code()), "{failure:?}");
@@ -158,13 +190,9 @@ fn a_statement_is_not_repeated_if_a_rollback_would_be_noticed() -> anyhow::Resul
             },
             &|session, key| fails(session, format!("DELETE FROM {T} WHERE id = {key}")),
             &|session, key| {
-                fails(
-                    session,
-                    format!(
-                        "SELECT CASE WHEN i = 2 THEN ({}) END FROM generate_series(1, 2) AS i",
-                        read(key)
-                    ),
-                )
+                // The function asks for the node when the first row has been sent.
+                let second = format!("CASE WHEN i = 2 THEN value_of({key}) END");
+                fails(session, format!("SELECT {second} FROM generate_series(1, 2) AS i"))
             },
             &|session, key| {
                 session.run("SET shardman.failover_wait = 0")?;
@@ -181,7 +209,12 @@ fn a_wait_for_a_failover_ends_with_its_timeout_or_a_cancel() -> anyhow::Result<(
     // The leader marks no node down.
     cluster.superuser(1)?.run("ALTER SYSTEM SET shardman.node_timeout = 0")?;
     cluster.superuser(1)?.run("SELECT pg_reload_conf(), shardman.transfer_leadership(1)")?;
+    let holder = cluster.session(2)?;
+    holder.run(&format!(
+        "{PATIENT}; SET statement_timeout = '40s'; SELECT shardman.advisory_lock(1)"
+    ))?;
     cluster.on_node("kill", 3)?;
+    ensure!(holder.failure(&read)?.code().code() == "08001", "the holder of a lock has waited");
     two.run("SET shardman.failover_wait = '300ms'")?;
     ensure!(two.failure(&read)?.code().code() == "08001");
     one.run(PATIENT)?;

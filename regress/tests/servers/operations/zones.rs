@@ -28,10 +28,20 @@ fn a_cluster_survives_the_loss_of_a_zone_with_its_leader() -> anyhow::Result<()>
     until(&admin, &format!("ok {CHECK}"))?;
     until(&admin, "count(*) = 5 FROM shardman.replicas")?;
 
-    five.run(&format!("SET shardman.failover_wait = '50s'; UPDATE {T} SET v = 1"))?;
+    five.run(&format!("UPDATE {T} SET v = 1"))?;
+    // Some readers find the first failover over and the second one about to end.
+    let readers = (0..12).map(|at| cluster.session(3 + at % 3)).collect::<Result<Vec<_>, _>>()?;
     cluster.on_node("kill", 1)?;
     cluster.on_node("kill", 2)?;
-    ensure!(five.integer(&format!("SELECT sum(v) FROM {T}"))? == 100);
+    let read = |reader: Session| {
+        reader.run("SET shardman.failover_wait = '50s'")?;
+        reader.integer(&format!("SELECT sum(v) FROM {T}"))
+    };
+    let reads: Vec<_> =
+        readers.into_iter().map(|it| std::thread::spawn(move || read(it))).collect();
+    for sum in reads {
+        ensure!(sum.join().expect("no panic")? == 100);
+    }
     until(&admin, "voters = '{3,4,5}' FROM shardman.raft_status")
 }
 
