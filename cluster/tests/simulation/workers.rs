@@ -21,19 +21,19 @@ const RECOVERY_INTERVAL: Time = 2000;
 /// A stream that has confirmed nothing for this long is disconnected.
 const STREAM_TIMEOUT: Time = 1000;
 
+type Work = std::pin::Pin<Box<dyn Future<Output = Result<(), Error>>>>;
+
 pub fn start(world: &Rc<World>, id: NodeId) {
     let process = Process::new(world, id);
-    let repeat =
-        |interval: Time,
-         work: fn(Process) -> std::pin::Pin<Box<dyn Future<Output = Result<(), Error>>>>| {
-            process.clone().spawn(async move |it| {
-                loop {
-                    // After an error a worker tries again.
-                    work(it.again()).await.ok();
-                    it.sleep(interval).await;
-                }
-            });
-        };
+    let repeat = |interval: Time, work: fn(Process) -> Work| {
+        process.clone().spawn(async move |it| {
+            loop {
+                // After an error a worker tries again.
+                work(it.again()).await.ok();
+                it.sleep(interval).await;
+            }
+        });
+    };
     repeat(TICK, |it| Box::pin(renew_lease(it)));
     repeat(TICK, |it| Box::pin(apply_log(it)));
     repeat(TICK, |it| Box::pin(drive_failovers(it)));

@@ -255,6 +255,7 @@ fn prepare(writers: &[Rc<Slot>]) -> Result<(), Error> {
             Err(e) => return Err(e),
         }
     }
+    pg::failpoint::reach("commit-prepared");
     Ok(())
 }
 
@@ -297,6 +298,7 @@ pub fn after_commit() -> Result<(), Error> {
             session.discard();
             continue;
         };
+        pg::failpoint::reach("commit-decided");
         let sql = format!("COMMIT PREPARED {}", quote_literal(&gid));
         match session.simple(&sql) {
             Ok(ticket) => {

@@ -115,6 +115,7 @@ impl FailoverDriver for Driver {
         failed: NodeId,
         incarnation: Option<Incarnation>,
     ) -> Result<Vec<Replica>, Report> {
+        pg::failpoint::reach("failover-fenced");
         match self.in_transaction(|| finish_on(node, failed, incarnation)) {
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_DATA_CORRUPTED => {
                 let reason = errors::line(&report);
@@ -129,11 +130,13 @@ impl FailoverDriver for Driver {
         &mut self,
         work: impl AsyncFnOnce(&mut Self) -> Result<T, Report>,
     ) -> Result<T, Report> {
-        transaction::in_transaction(|| {
+        pg::failpoint::reach("failover-finished");
+        let done = transaction::in_transaction(|| {
             evict_blockers()?;
             lock_ddl()?;
             block_on(work(&mut Driver { has_ddl_lock: true }))
-        })
+        });
+        done.inspect(|_| pg::failpoint::reach("failover-promoted"))
     }
 
     async fn promote(&mut self, failed: NodeId, replicas: &[Place]) -> Result<usize, Report> {

@@ -45,6 +45,8 @@ impl Log for ThisServer<'_> {
     type Error = Report;
 
     async fn local_metadata(&mut self) -> Result<Metadata, Report> {
+        let process = if pg::session::is_background_worker() { "worker" } else { "session" };
+        pg::failpoint::reach(format_args!("recovery-{process}-of-{}-reads-log", self.id));
         log_client::local_metadata()
     }
 

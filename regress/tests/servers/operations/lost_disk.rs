@@ -114,7 +114,7 @@ impl<'a> LostDisk<'a> {
         let erased = Erased::erase(directory)?;
         let left = format!("SELECT count(*) FROM shardman.placement WHERE node_id = {id}");
         poll_slowly("others go on with its partitions", BOUND, || {
-            // A node fences itself and ends its sessions if the election of a new leader outlasts its lease.
+            // A node fences itself and ends its sessions if the election of a new leader takes four seconds.
             let other = cluster.superuser(node % NODES + 1)?;
             Ok((other.integer(&left)? == 0).then_some(()))
         })?;

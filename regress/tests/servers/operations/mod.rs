@@ -8,6 +8,7 @@ mod copies;
 mod credential;
 mod failover;
 mod failover_wait;
+mod fault_matrix;
 mod few_workers;
 mod incomplete_replicas;
 mod interrupted_jobs;

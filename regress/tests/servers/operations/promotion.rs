@@ -40,7 +40,7 @@ pub fn cluster_of(nodes: u16) -> anyhow::Result<(TestCluster, Session)> {
     Ok((cluster, one))
 }
 
-fn until_failed_over(session: &Session, node: u16) -> anyhow::Result<()> {
+pub fn until_failed_over(session: &Session, node: u16) -> anyhow::Result<()> {
     let left = format!("rel = '{T}'::regclass AND node_id = {node}");
     until(session, &format!("count(*) = 0 FROM shardman.parts WHERE {left}"))?;
     until(
@@ -108,7 +108,7 @@ fn kill_during_commits(
 }
 
 /// Checks that exactly these rows of a table have been changed, once.
-fn ensure_changed(session: &Session, table: &str, keys: &[i64]) -> anyhow::Result<()> {
+pub fn ensure_changed(session: &Session, table: &str, keys: &[i64]) -> anyhow::Result<()> {
     let changed = eventually("the table can be read", BOUND, || {
         session
             .rows(&format!("SELECT id || '=' || v FROM {table} WHERE v <> 0 ORDER BY id"))
@@ -199,6 +199,52 @@ fn a_commit_that_a_failover_has_lost_has_no_second_phase() -> anyhow::Result<()>
     ensure_changed(&one, T, &[]).and(resumed)
 }
 
+/// The coordinator's recovery has read the decision row of the lost commit, and stands still while its node returns.
+#[test]
+fn recovery_does_not_follow_a_row_that_was_deleted_since() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    let (two, three) = (cluster.superuser(2)?, cluster.superuser(3)?);
+    let _participant = pause_worker(&two, "recovery worker")?;
+    let [recovery, queue, keeper] =
+        ["recovery worker", "schema worker", "keeper"].map(|worker| pause_worker(&three, worker));
+    let (recovery, queue) = (recovery?, queue?);
+    resume_overruled_commit(&cluster, keeper?, &[(T, own[0]), (T, other[0])])?;
+    let failpoint = Failpoint::arm(&cluster, "recovery-worker-of-3-reads-log")?;
+    drop(recovery);
+    let recovery = failpoint.reached()?;
+    drop(queue);
+    until(&one, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    drop(recovery);
+    until(&two, "count(*) = 0 FROM pg_prepared_xacts")?;
+    ensure_changed(&one, T, &[])
+}
+
+#[test]
+fn an_operator_cannot_overrule_the_failover_of_a_coordinator() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let two = cluster.superuser(2)?;
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    let recovery = pause_worker(&two, "recovery worker")?;
+    let failpoint = Failpoint::arm(&cluster, "failover-fenced")?;
+    kill_during_commits(&cluster, 3, &[(T, own[0]), (T, other[0])], &[(T, own[1]), (T, other[1])])?;
+    let resolve = |decision: &str, order: &str| {
+        let gid = format!("SELECT gid FROM pg_prepared_xacts ORDER BY prepared {order} LIMIT 1");
+        let refusal =
+            two.failure(&format!("SELECT shardman.resolve_in_doubt(({gid}), '{decision}')"))?;
+        ensure!(refusal.code().code() == "55000", "{refusal:?}");
+        Ok(())
+    };
+    let driver = failpoint.reached()?;
+    resolve("abort", "ASC")?;
+    drop(driver);
+    until_failed_over(&two, 3)?;
+    resolve("abort", "ASC").and(resolve("commit", "DESC"))?;
+    drop(recovery);
+    until(&two, "count(*) = 0 FROM pg_prepared_xacts")?;
+    ensure_changed(&one, T, &[own[0], other[0]])
+}
+
 /// Node 2 takes part with a partition that fails over and with one that waits for it.
 #[test]
 fn a_participant_that_fails_with_its_coordinator_gets_the_same_outcome() -> anyhow::Result<()> {
@@ -261,7 +307,9 @@ fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_fro
         Ok((state == "down").then_some(()))
     })?;
 
-    // Node 3 needs the replicated table's writer lock to return, and the failover needs node 3.
+    // Node 3 needs the replicated table's writer lock to return, and the failover needs node 3. Its driver would lift the
+    // fence if it noticed.
+    let driver = pause(&coordinator, "backend_type = 'shardman job worker'")?;
     cluster.on_node("kill", 3)?;
     drop(receiver);
     until(&coordinator, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
@@ -269,8 +317,41 @@ fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_fro
     one.run(&format!("UPDATE {T} SET v = v WHERE id = {}", keys[0]))?;
     coordinator.run("SELECT shardman.recover_xacts()")?;
     restart(&cluster, 3, &one)?;
+    drop(driver);
     until_failed_over(&one, 2)?;
     ensure_changed(&one, T, &keys)
+}
+
+#[test]
+fn a_statement_keeps_its_snapshot_on_a_node_that_gets_another_partition() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (admin, key) = (cluster.superuser(2)?, keys_on_node(&cluster, T, 1)?[0]);
+    // Both statements have read the row on node 1 when they come to this, and go back to it afterwards.
+    let waits = "length(pg_advisory_xact_lock_shared(v - v)::text)";
+    let statements = [
+        format!("UPDATE {T} SET v = v + 1 + {waits} WHERE id = {key} RETURNING v"),
+        format!(
+            "SELECT (SELECT v FROM {T} WHERE id = {key} AND v >= zero)
+               FROM (SELECT CASE WHEN again THEN {waits} ELSE -1 END AS zero
+                       FROM (VALUES (false, 0), (true, 0)) AS turns (again, v) OFFSET 0) AS turns"
+        ),
+    ];
+    admin.run("SELECT pg_advisory_lock(0)")?;
+    let mut running = Vec::new();
+    for sql in statements {
+        let session = cluster.session(2)?;
+        running.push(std::thread::spawn(move || session.rows(&sql)));
+    }
+    until(&admin, "count(*) = 2 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")?;
+    one.run(&format!("UPDATE {T} SET v = 10 WHERE id = {key}"))?;
+    cluster.on_node("kill", 3)?;
+    until_failed_over(&one, 3)?;
+    admin.run("SELECT pg_advisory_unlock(0)")?;
+    let values = running.into_iter().map(|it| Ok(it.join().expect("no panic")?.concat()));
+    let values = values.collect::<anyhow::Result<Vec<_>>>()?;
+    let values: Vec<_> = values.concat().into_iter().flatten().collect();
+    ensure!(values == ["11", "0", "0"], "{values:?}");
+    Ok(())
 }
 
 #[test]

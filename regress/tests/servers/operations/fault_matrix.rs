@@ -1,0 +1,182 @@
+//! Each fault at each step of a distributed commit and of a failover, and random faults under load.
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use regress::random::Prng;
+use regress::{Failpoint, Session, TestCluster, eventually, is_refusal, keys_on_node};
+
+use super::bank::{BOUND, amid_transfers, bank};
+use super::lost_disk::{are_equal, have_replicas};
+use super::promotion::{T, cluster_of, ensure_changed, until_failed_over};
+use crate::waiting::until;
+
+/// The commands of `shardmanctl dev` that begin and end a fault.
+type Fault = (&'static str, &'static str);
+const CRASH: Fault = ("kill", "start");
+const FREEZE: Fault = ("pause", "resume");
+
+/// Waits until all nodes are active and nothing is prepared, and returns a superuser's session with each.
+fn all_is_well(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
+    eventually("all nodes serve, and nothing is prepared", BOUND, || {
+        let nodes = (1..=cluster.count()?).map(|node| cluster.superuser(node));
+        let admins = nodes.collect::<anyhow::Result<Vec<_>>>()?;
+        for admin in &admins {
+            let left = admin.rows(
+                "SELECT gid FROM pg_prepared_xacts UNION ALL SELECT name FROM shardman.nodes WHERE state <> 'active'",
+            )?;
+            ensure!(left.is_empty(), "{left:?}");
+        }
+        Ok(Some(admins))
+    })
+}
+
+/// Node 3 commits a row on each node. It stands at `step` while `victim` suffers a fault, and goes on at once.
+fn commit_with_fault(step: &str, victim: u16, (begin, end): Fault) -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let keys = [1, 2, 3].map(|node| keys_on_node(&cluster, T, node).map(|keys| keys[0]));
+    let keys = keys.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    let client = cluster.session(3)?;
+    client.run(&format!("BEGIN; UPDATE {T} SET v = 1 WHERE id = ANY (ARRAY{keys:?})"))?;
+    let failpoint = Failpoint::arm(&cluster, step)?;
+    let commit = std::thread::spawn(move || client.run("COMMIT"));
+    let backend = failpoint.reached()?;
+    cluster.on_node(begin, victim)?;
+    // The backend of a frozen coordinator goes on with its server.
+    let backend = (victim == 3).then_some(backend);
+    let failed_over = until_failed_over(&one, victim);
+    cluster.on_node(end, victim)?;
+    drop(backend);
+    failed_over?;
+    let answer = commit.join().expect("no panic");
+    all_is_well(&cluster)?;
+    // A coordinator that has not decided before its failover cannot commit any more.
+    let is_committed = step == "commit-decided" || victim != 3;
+    ensure!(
+        if is_committed { !answer.as_ref().is_err_and(is_refusal) } else { answer.is_err() },
+        "{answer:?}"
+    );
+    ensure_changed(&one, T, if is_committed { &keys } else { &[] })
+}
+
+/// Node 3 has crashed, and is back while the driver of its failover stands at `step`. Then `victim` crashes, or without
+/// one only the driver.
+fn failover_with_fault(step: &str, victim: Option<u16>) -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let key = keys_on_node(&cluster, T, 3)?[0];
+    one.run(&format!("UPDATE {T} SET v = 1 WHERE id = {key}"))?;
+    let failpoint = Failpoint::arm(&cluster, step)?;
+    cluster.on_node("kill", 3)?;
+    let driver = failpoint.reached()?;
+    cluster.on_node("start", 3)?;
+    match victim {
+        Some(node) => drop(cluster.on_node("kill", node)?),
+        None => (1..=2).try_for_each(|node| {
+            let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'shardman job worker'";
+            cluster.superuser(node)?.run(sql)
+        })?,
+    }
+    drop(driver);
+    if let Some(node) = victim {
+        // Without its replicas, a failover that has decided nothing lets the node return.
+        if (step, node) == ("failover-fenced", 1) {
+            until(&cluster.superuser(2)?, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+        }
+        cluster.on_node("start", node)?;
+    }
+    all_is_well(&cluster)?;
+    ensure_changed(&cluster.session(2)?, T, &[key])
+}
+
+#[test]
+fn a_coordinator_that_freezes_before_its_decision_commits_nothing() -> anyhow::Result<()> {
+    commit_with_fault("commit-prepared", 3, FREEZE)
+}
+
+#[test]
+fn a_fenced_node_returns_if_its_replica_node_is_lost_too() -> anyhow::Result<()> {
+    failover_with_fault("failover-fenced", Some(1))
+}
+
+#[test]
+#[ignore = "takes three minutes"]
+fn a_commit_is_whole_after_each_fault_at_each_step() -> anyhow::Result<()> {
+    for step in ["commit-prepared", "commit-decided"] {
+        for (victim, fault) in [(3, CRASH), (3, FREEZE), (2, CRASH), (2, FREEZE)] {
+            commit_with_fault(step, victim, fault).map_err(|error| {
+                error.context(format!("{} of node {victim} at {step}", fault.0))
+            })?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "takes three minutes"]
+fn a_failover_ends_after_each_fault_at_each_step() -> anyhow::Result<()> {
+    for step in ["failover-fenced", "failover-finished", "failover-promoted"] {
+        for victim in [None, Some(1), Some(2)] {
+            failover_with_fault(step, victim)
+                .map_err(|error| error.context(format!("{victim:?} at {step}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// `FAULT_MINUTES` and `FAULT_SEED` give longer and other runs.
+#[test]
+#[ignore = "takes five minutes"]
+fn five_nodes_keep_all_transfers_under_random_faults() -> anyhow::Result<()> {
+    let number =
+        |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
+    let end = Instant::now() + Duration::from_secs(60 * number("FAULT_MINUTES", 4)?);
+    let mut random = Prng::new(number("FAULT_SEED", 1)?);
+    let cluster = TestCluster::with_proxies(5)?;
+    bank(&cluster)?.run(
+        "CREATE TABLE person (id int PRIMARY KEY, name text UNIQUE) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
+         INSERT INTO person SELECT i, i FROM generate_series(1, 30) AS i",
+    )?;
+    cluster
+        .superuser(1)?
+        .run("SELECT shardman.set_replevel('account', 2), shardman.set_replevel('done', 1)")?;
+    let through: Vec<_> = (1..=5).map(|node| cluster.connstr(node)).collect();
+    for round in (0..).take_while(|_| Instant::now() < end) {
+        let admins = all_is_well(&cluster)?;
+        have_replicas(&admins.iter().collect::<Vec<_>>())?;
+        // The check after the round keeps a session with the first node of the list.
+        let mut nodes: Vec<u16> = (1..=5).collect();
+        nodes.rotate_left(random.below(5));
+        let (work, fault, victims) = (random.below(3), random.below(3), 1 + random.below(2));
+        let length = Duration::from_millis(random.below(9000) as u64);
+        let victims =
+            [nodes[1 + random.below(2)], nodes[3 + random.below(2)]].into_iter().take(victims);
+        let victims: Vec<_> = victims.collect();
+        println!("round {round}: work {work}, fault {fault} of nodes {victims:?} for {length:?}");
+        let through: Vec<_> =
+            nodes.iter().map(|node| through[usize::from(node - 1)].clone()).collect();
+        amid_transfers(&through, || {
+            let admin = &admins[usize::from(nodes[0] - 1)];
+            match work {
+                0 => admin.run("SELECT shardman.rebalance()")?,
+                1 => admin.run(&format!(
+                    "SET lock_timeout = 0; ALTER TABLE person ADD c{round} int DEFAULT 1"
+                ))?,
+                _ => {}
+            }
+            let Some((begin, end)) = [CRASH, FREEZE].get(fault) else {
+                let _cut = cluster.cut_off(victims[0]);
+                std::thread::sleep(length);
+                return Ok(());
+            };
+            victims.iter().try_for_each(|node| cluster.on_node(begin, *node).map(drop))?;
+            std::thread::sleep(length);
+            victims.iter().try_for_each(|node| cluster.on_node(end, *node).map(drop))
+        })?;
+    }
+    let admins = all_is_well(&cluster)?;
+    until(&admins[0], "count(*) = 0 FROM shardman.cmd_log WHERE ended IS NULL")?;
+    have_replicas(&admins.iter().collect::<Vec<_>>())?;
+    are_equal(&admins.iter().collect::<Vec<_>>())?;
+    ensure!(admins[0].rows("SELECT * FROM shardman.verify()")?.is_empty());
+    Ok(())
+}
