@@ -23,7 +23,7 @@ pub struct Options {
     /// How often each is run
     #[arg(long, default_value_t = 3)]
     repetitions: usize,
-    /// How often a node is killed, and how often one is drained
+    /// How often a node is killed or frozen, and how often one is drained
     #[arg(long, default_value_t = 6)]
     losses: u16,
 }
@@ -72,7 +72,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     session.run("SELECT shardman.set_replevel('t', 1)")?;
     let nodes = || (0..options.losses).map(|round| round % 3 + 1);
     print("seconds of `drain_node(promote => true)`", nodes().map(|node| drain(&with, node)))?;
-    print("seconds from SIGKILL to writes in all partitions", nodes().map(|node| kill(&with, node)))
+    for (signal, commands) in [("SIGKILL", ["kill", "start"]), ("SIGSTOP", ["pause", "resume"])] {
+        let what = format!("seconds from {signal} to writes in all partitions");
+        print(&what, nodes().map(|node| lose(&with, node, commands)))?;
+    }
+    Ok(())
 }
 
 impl Options {
@@ -124,7 +128,8 @@ fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
+/// `fault` and `end` are commands of `shardmanctl dev`.
+fn lose(cluster: &TestCluster, node: u16, [fault, end]: [&str; 2]) -> anyhow::Result<f64> {
     let session = balanced(cluster, node)?;
     let clients = (0..4).map(|_| cluster.superuser(node % 3 + 1)).collect::<Result<Vec<_>, _>>()?;
     let write = |at| format!("UPDATE t SET v = v + 1 WHERE id % 4 = {at}");
@@ -138,7 +143,7 @@ fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
                 move || while !is_killed.load(Ordering::Relaxed) && client.run(&write).is_ok() {},
             );
         }
-        let killed = cluster.on_node("kill", node);
+        let killed = cluster.on_node(fault, node);
         is_killed.store(true, Ordering::Relaxed);
         killed?;
         eventually("replicas take over", BOUND, || {
@@ -146,7 +151,7 @@ fn kill(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
         })?;
         anyhow::Ok(begun.elapsed())
     })?;
-    cluster.on_node("start", node)?;
+    cluster.on_node(end, node)?;
     Ok(took.as_secs_f64())
 }
 
