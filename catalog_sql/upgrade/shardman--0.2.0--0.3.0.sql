@@ -812,6 +812,9 @@ COMMENT ON FUNCTION shardman.list_zones() IS 'internal: the rows of shardman.zon
 
 CREATE VIEW shardman.zones AS SELECT * FROM shardman.list_zones();
 COMMENT ON VIEW shardman.zones IS 'the zone of each node, and that of its standby';
+COMMENT ON COLUMN shardman.zones.node_id IS 'number of the node';
+COMMENT ON COLUMN shardman.zones.zone IS 'zone of its server; null if none is set';
+COMMENT ON COLUMN shardman.zones.standby_zone IS 'zone of its standby; null if it has no standby or none is set';
 GRANT SELECT ON shardman.zones TO PUBLIC;
 
 CREATE OR REPLACE FUNCTION shardman.local_health() RETURNS jsonb

@@ -172,7 +172,11 @@ fn is_missing(name: &str, place: Option<&str>, code: &BTreeMap<&PathBuf, &String
     }
     if let Some(function) = name.strip_suffix("()") {
         let function = function.rsplit(['.', ':']).next().unwrap();
-        let definitions = [format!("fn {function}("), format!("FUNCTION shardman.{function}(")];
+        let definitions = [
+            format!("fn {function}("),
+            format!("fn {function}<"),
+            format!("FUNCTION shardman.{function}("),
+        ];
         let mut files = code.iter().filter(|(path, _)| place.is_none_or(|it| path.ends_with(it)));
         return function != "now"
             && !files.any(|(_, text)| definitions.iter().any(|it| text.contains(it)));
