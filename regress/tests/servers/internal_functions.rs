@@ -24,6 +24,7 @@ const OPEN: &[(&str, &str)] = &[
     ("jobs_json", "it is behind a public view"),
     ("list_replica_holders", "it is behind a public view"),
     ("list_standbys", "it is behind a public view"),
+    ("list_zones", "it is behind a public view"),
     ("local_log_position", "it is behind a public view"),
     ("log_states", "it is behind a public view"),
     ("name_in_hex", "it reads public catalogues with the caller's rights"),
