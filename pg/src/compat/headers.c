@@ -72,6 +72,7 @@ extern PartitionTupleRouting *ExecSetupPartitionTupleRouting(EState *, Relation)
 extern List *find_all_inheritors(Oid, LOCKMODE, List **);
 extern int64 nextval_internal(Oid, bool);
 extern void pg_re_throw(void);
+extern void ReThrowError(ErrorData *);
 extern void SetRemoteDestReceiverParams(DestReceiver *, Portal);
 
 /* pg/src/compat/commands.rs */

@@ -299,7 +299,6 @@ as_in_the_bindings! {
     fn RelationCacheInvalidateEntry(table: Oid);
     fn RelationClose(relation: Relation);
     fn RelationIdGetRelation(relation: Oid) -> Relation;
-    fn ReThrowError(report: *mut ErrorData) -> !;
     fn slot_getsomeattrs_int(slot: *mut TupleTableSlot, number: c_int);
     fn standard_ExecutorEnd(query: *mut QueryDesc);
     fn standard_ExecutorFinish(query: *mut QueryDesc);
@@ -382,5 +381,6 @@ unsafe extern "C-unwind" {
     pub fn has_superclass(relation: Oid) -> bool;
     pub fn nextval_internal(rel: Oid, check_permissions: bool) -> i64;
     pub fn pg_re_throw() -> !;
+    pub fn ReThrowError(report: *mut ErrorData) -> !;
     pub fn SetRemoteDestReceiverParams(receiver: *mut DestReceiver, portal: Portal);
 }
