@@ -2,7 +2,7 @@
 //!
 //! A procedure may end its transaction while its portal is active, and `PortalRun` allows for that. This module does the
 //! same from within `ExecutorRun`. The rollback is a real one, so it releases all locks and undoes whatever the
-//! statement has done. The caller keeps its pointer to the `QueryDesc`, which is filled anew.
+//! statement has done. The caller keeps its pointer to the `QueryDesc`, which is filled again.
 //!
 //! Everything here is a frame without destructors.
 #![allow(unsafe_code)]
@@ -158,7 +158,7 @@ impl Restart {
         }
     }
 
-    /// Analyses and plans the statement anew, since its tables may have changed while it held no lock, and starts its
+    /// Analyses and plans the statement again, since its tables may have changed while it held no lock, and starts its
     /// executor. Returns false if `may_repeat` refuses the rewritten query, or if it has become another kind of
     /// statement.
     ///

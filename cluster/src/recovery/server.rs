@@ -73,7 +73,7 @@ pub trait Server: Log {
     fn has_partitions(&self, node: NodeId) -> bool;
     /// Whether any table is to have replicas.
     fn has_replicas(&self) -> Result<bool, Self::Error>;
-    /// Whether a majority has told this server what was decided before its start.
+    /// Whether a majority has confirmed this server's copy of the metadata log since its start.
     fn is_confirmed(&self) -> bool;
     /// Whether the cluster has recognised this data directory as its node's.
     fn is_recognised(&self) -> Result<bool, Self::Error>;

@@ -115,21 +115,21 @@ pub fn take_postponed(statement: *mut pg_sys::QueryDesc) -> Result<(), Error> {
 
 /// The waiting of one statement.
 #[derive(Clone, Copy)]
-pub struct Patience {
+pub struct Wait {
     deadline: Instant,
     /// The position of the metadata log when no failover was to be expected any more.
     settled_at: Option<LogIndex>,
 }
 
-impl Patience {
+impl Wait {
     /// Begins to count `shardman.failover_wait`.
-    pub fn begin() -> Patience {
-        Patience { deadline: Instant::now() + settings::failover_wait(), settled_at: None }
+    pub fn begin() -> Wait {
+        Wait { deadline: Instant::now() + settings::failover_wait(), settled_at: None }
     }
 
     /// Waits until another attempt may succeed, and returns false if none will in time. `lost` are the nodes that the
     /// last attempt could not reach; without any, a failover has canceled it.
-    pub fn wait(&mut self, lost: &[NodeId]) -> Result<bool, Report> {
+    pub fn until_next_attempt(&mut self, lost: &[NodeId]) -> Result<bool, Report> {
         while Instant::now() < self.deadline {
             let (index, metadata) = log_client::ask_log(LogIndex(0), Duration::ZERO)?;
             let suspects = metadata.nodes().map(|node| node.id);

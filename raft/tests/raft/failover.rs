@@ -142,7 +142,7 @@ fn five_voters_survive_the_loss_of_two_at_once_and_then_of_a_third() {
 #[test]
 fn a_learner_takes_the_place_of_a_voter_that_is_down() {
     let mut stage = Stage::cluster(4);
-    // The leader: whoever follows it has to see to the place.
+    // The voter that fails is the leader, so its successor has to replace it.
     assert_eq!(stage.leader_among(&[1, 2, 3]), 1);
     stage.node_mut(1).stop();
     let index = mark_down(&stage, 4, 1);

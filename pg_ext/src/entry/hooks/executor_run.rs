@@ -8,7 +8,7 @@ use pg::compat::{Run, RunHook, raw};
 use pg::restart::Restart;
 use pgrx::prelude::*;
 
-use crate::txn::failover_wait::{self, Patience, catch_curable, may_repeat};
+use crate::txn::failover_wait::{self, Wait, catch_curable, may_repeat};
 use crate::txn::{deadlock, statement_snapshot};
 
 static mut PREVIOUS: pg_sys::ExecutorRun_hook_type = None;
@@ -62,7 +62,7 @@ unsafe fn attempt(run: Run) {
 /// SAFETY: the statement has failed with `error`, unnoticed by the client.
 #[cold]
 unsafe fn repeat(run: Run, mut restart: Restart, mut error: *mut pg_sys::ErrorData) {
-    let mut patience = Patience::begin();
+    let mut wait = Wait::begin();
     loop {
         let is_started = Cell::new(false);
         // SAFETY: the statement was its transaction's first, and the catch requires that it is still unnoticed.
@@ -70,7 +70,7 @@ unsafe fn repeat(run: Run, mut restart: Restart, mut error: *mut pg_sys::ErrorDa
             restart.roll_back();
             failover_wait::note_work();
             deadlock::discard_late_cancel();
-            if !pg::callback(|| Ok(patience.wait(&fdw::session::take_lost_nodes())?)) {
+            if !pg::callback(|| Ok(wait.until_next_attempt(&fdw::session::take_lost_nodes())?)) {
                 raw::ReThrowError(error);
             }
             let again = || {
