@@ -1,11 +1,11 @@
 //! The end of a distributed transaction.
 //!
 //! PRE_COMMIT: readers commit. Those that only returned rows are not waited for: the outcome of their COMMIT changes
-//! nothing here, and the next request to that session queues up behind it. A single writer without local writes commits
-//! in one phase; otherwise all writers PREPARE in parallel. The local commit record decides. COMMIT: the second phase
-//! runs with a timeout, and failures are only warnings. Nodes where rows were locked and nothing was written commit
-//! now, so that the locks outlast what they protect. ABORT: requests are cancelled, transactions rolled back, and
-//! sessions that do not answer discarded.
+//! nothing here, nor does their loss, and the next request to that session queues up behind it. A single writer without
+//! local writes commits in one phase; otherwise all writers PREPARE in parallel. The local commit record decides.
+//! COMMIT: the second phase runs with a timeout, and failures are only warnings. Nodes where rows were locked and
+//! nothing was written commit now, so that the locks outlast what they protect. ABORT: requests are cancelled,
+//! transactions rolled back, and sessions that do not answer discarded.
 #![allow(unsafe_code)]
 
 use std::rc::Rc;
@@ -21,7 +21,7 @@ use super::exchange::{collect, collect_until};
 use super::late_cancel::{LateCancel, hold_off_cancel};
 use super::properties::{OutputStyle, user_still_exists};
 use super::registry::participants;
-use super::session::Ending;
+use super::session::{Ending, Session};
 use super::slot::Slot;
 use super::subtransaction::quiesce;
 use crate::cluster_map::{self, Ended, PreparedParticipant};
@@ -39,6 +39,10 @@ pub fn before_commit() -> Result<(), Error> {
     let (mut writers, mut lockers, mut readers) = (Vec::new(), Vec::new(), Vec::new());
     for slot in participants() {
         let mut session = slot.lease()?;
+        if is_lost_reader(&session) {
+            session.discard();
+            continue;
+        }
         session.check_usable()?;
         if session.wrote {
             drop(session);
@@ -58,7 +62,7 @@ pub fn before_commit() -> Result<(), Error> {
             slot.lease()?.forget_failed_transaction();
             continue;
         }
-        if isolation != pg_sys::XACT_SERIALIZABLE && session.may_commit_without_waiting() {
+        if session.may_commit_without_waiting() {
             session.commit_without_waiting()?;
         } else if isolation != pg_sys::XACT_SERIALIZABLE && session.may_commit_late() {
             drop(session);
@@ -89,6 +93,11 @@ pub fn before_commit() -> Result<(), Error> {
         let ended = commit_or_prepare(&writers, wrote_here);
         ended.and(finish_readers(reader_commits))
     }
+}
+
+/// Whether a session is lost that the transaction no longer needs.
+fn is_lost_reader(session: &Session) -> bool {
+    session.has_only_read() && session.connection.lost().is_some()
 }
 
 /// Fails if a node has released this transaction's locks: its session was ended, or a request has failed whose rows
@@ -161,9 +170,13 @@ fn send_to_all(slots: &[Rc<Slot>], sql: impl Fn(usize) -> String) -> Result<Sent
 
 fn finish_readers(sent: Sent) -> Result<(), Error> {
     for (slot, ticket, sql) in sent {
-        let tag = collect(&slot, ticket, sql.as_str())?.tag;
+        let outcome = collect(&slot, ticket, sql.as_str());
         let mut session = slot.lease()?;
-        if tag.as_deref() != Some("COMMIT") {
+        if is_lost_reader(&session) {
+            session.discard();
+            continue;
+        }
+        if outcome?.tag.as_deref() != Some("COMMIT") {
             return Err(not_ended(&session.name, &sql));
         }
         session.forget_transaction();
@@ -177,6 +190,10 @@ fn await_readers_after_commit(sent: Sent) -> Result<(), Error> {
     for (slot, ticket, sql) in sent {
         let outcome = collect_until(&slot, ticket, &sql, deadline);
         let mut session = slot.lease()?;
+        if is_lost_reader(&session) {
+            session.discard();
+            continue;
+        }
         session.forget_failed_transaction();
         if let Err(error) = outcome {
             session.discard();

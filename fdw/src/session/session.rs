@@ -345,7 +345,14 @@ impl Session {
     /// With rows still on their way the remote server could be stuck sending them, its transaction and locks open,
     /// until this session is used again.
     pub fn may_commit_without_waiting(&self) -> bool {
-        self.node.is_some() && !self.wrote && !self.holds && !self.connection.is_busy()
+        self.has_only_read() && !self.connection.is_busy()
+    }
+
+    /// Whether the loss of this session takes nothing from a transaction that has its rows: it has neither written nor
+    /// locked, and no serialization failure can come at its COMMIT.
+    pub fn has_only_read(&self) -> bool {
+        let is_serializable = transaction::isolation() == pg_sys::XACT_SERIALIZABLE;
+        self.node.is_some() && !self.wrote && !self.holds && !is_serializable
     }
 
     /// Whether the remote transaction may be committed when the local one has
