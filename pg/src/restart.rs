@@ -14,7 +14,7 @@ use pgrx::pg_sys::{self, CommandDest, ErrorData, PortalStrategy, Query, QueryDes
 
 use crate::compat::raw;
 use crate::lists::cells;
-use crate::{Report, SqlState, transaction};
+use crate::{Report, transaction};
 
 /// Runs `work` as PG_TRY does. If it raises an error for which `is_wanted` is true, returns a copy in the active
 /// portal's memory; the caller has to roll the transaction back or to raise it again. Other errors pass unchanged.
@@ -23,7 +23,7 @@ use crate::{Report, SqlState, transaction};
 /// A portal is active, and both functions and the caller are frames without destructors.
 pub unsafe fn catch_error(
     work: impl FnOnce() + Copy,
-    is_wanted: impl FnOnce(SqlState) -> bool + Copy,
+    is_wanted: impl FnOnce(&ErrorData) -> bool + Copy,
 ) -> Option<*mut ErrorData> {
     // SAFETY: the jump buffer outlives `work`, and both stacks are restored on either path.
     unsafe {
@@ -38,11 +38,12 @@ pub unsafe fn catch_error(
         if !has_failed {
             return None;
         }
-        if !is_wanted(SqlState::from_packed(raw::geterrcode())) {
+        let outer = pg_sys::MemoryContextSwitchTo(memory);
+        let error = raw::CopyErrorData();
+        if !is_wanted(&*error) {
+            pg_sys::CurrentMemoryContext = outer;
             raw::pg_re_throw();
         }
-        pg_sys::CurrentMemoryContext = memory;
-        let error = raw::CopyErrorData();
         pg_sys::FlushErrorState();
         Some(error)
     }

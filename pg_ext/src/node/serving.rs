@@ -550,6 +550,11 @@ pub fn wait_until_served() -> Result<(), Report> {
     .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
 }
 
+/// Whether an error's message is that of [`wait_until_served`], on this node or another.
+pub fn is_refusal(message: &[u8]) -> bool {
+    message == b"this node does not serve sharded and replicated tables yet"
+}
+
 /// The shared memory behind [`state`].
 #[allow(unsafe_code)]
 pub static SERVING_STATE: Shared<ServingState> =

@@ -3,6 +3,7 @@
 //! A promotion needs the locks of the statements that wait for it. So only the first statement of a transaction can
 //! wait: rolling it back loses nothing. `pg::restart` does that, and `entry::hooks::executor_run` has the loop.
 
+use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
 use cluster::metadata::Outlook;
@@ -59,11 +60,42 @@ pub fn may_wait() -> bool {
         && !advisory::holds_any()
 }
 
-/// Whether a failover or the loss of a node may be the cause of an error. The outcome of the statement is known to be a
-/// rollback. Raises nothing.
-fn may_be_cured(error: SqlState) -> bool {
-    [SqlState::UNABLE_TO_ESTABLISH_CONNECTION, SqlState::CONNECTION_FAILURE].contains(&error)
-        || error == SqlState::SERIALIZATION_FAILURE && outages::going_on().next().is_some()
+/// Why an attempt has failed, as far as waiting may cure it. The attempt is known to be rolled back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// A node could not be reached, or a failover needed the statement's locks.
+    Outage,
+    /// A node has been started or promoted and does not serve yet, or lacks its lease during an election.
+    NotServing,
+}
+
+impl Cause {
+    /// Raises nothing.
+    fn of(code: i32, message: &[u8]) -> Option<Cause> {
+        match SqlState::from_packed(code) {
+            SqlState::UNABLE_TO_ESTABLISH_CONNECTION | SqlState::CONNECTION_FAILURE => {
+                Some(Cause::Outage)
+            }
+            SqlState::SERIALIZATION_FAILURE if serving::is_refusal(message) => {
+                // The clients of a server that may have been replaced have to go to another one.
+                let is_replaced = serving::has_stepped_down() || serving::may_be_failed_over();
+                (!is_replaced).then_some(Cause::NotServing)
+            }
+            SqlState::SERIALIZATION_FAILURE => outages::going_on().next().map(|_| Cause::Outage),
+            _ => None,
+        }
+    }
+
+    /// Raises nothing.
+    ///
+    /// # Safety
+    /// `error` is a copy of PostgreSQL's report.
+    #[allow(unsafe_code)]
+    pub unsafe fn of_caught(error: &pg_sys::ErrorData) -> Option<Cause> {
+        // SAFETY: the message of a report is null or a C string.
+        let message = (!error.message.is_null()).then(|| unsafe { CStr::from_ptr(error.message) });
+        Cause::of(error.sqlerrcode, message.unwrap_or_default().to_bytes())
+    }
 }
 
 /// Runs `work`, and returns its error if waiting may cure that and the client would not notice a rollback.
@@ -76,7 +108,7 @@ pub unsafe fn catch_curable(
     work: impl FnOnce() + Copy,
 ) -> Option<*mut pg_sys::ErrorData> {
     // SAFETY: the second function is called after an error of `work`.
-    unsafe { catch_error(work, |it| may_be_cured(it) && restart.is_unnoticed()) }
+    unsafe { catch_error(work, |it| Cause::of_caught(it).is_some() && restart.is_unnoticed()) }
 }
 
 /// Keeps a [caught](catch_curable) error of a plan's initialization for `ExecutorRun`, which comes next and must not run
@@ -94,8 +126,8 @@ pub fn take_failed_start(statement: *mut pg_sys::QueryDesc) -> Option<*mut pg_sy
 /// Keeps an error of a statement's start until the statement runs, if waiting may cure it. `PortalStart` does not allow
 /// for the end of a transaction.
 pub fn postpone(statement: *mut pg_sys::QueryDesc, error: Error) -> Result<(), Error> {
-    let code = SqlState::from_packed(pg::error::ErrorFields::from(error.clone()).packed_sqlstate());
-    if !may_be_cured(code) {
+    let fields = pg::error::ErrorFields::from(error.clone());
+    if Cause::of(fields.packed_sqlstate(), fields.message().as_bytes()).is_none() {
         return Err(error);
     }
     POSTPONED.with_current(|postponed| *postponed = Some((statement.addr(), error)));
@@ -129,7 +161,11 @@ impl Wait {
 
     /// Waits until another attempt may succeed, and returns false if none will in time. `lost` are the nodes that the
     /// last attempt could not reach; without any, a failover has canceled it.
-    pub fn until_next_attempt(&mut self, lost: &[NodeId]) -> Result<bool, Report> {
+    pub fn until_next_attempt(
+        &mut self,
+        cause: Option<Cause>,
+        lost: &[NodeId],
+    ) -> Result<bool, Report> {
         while Instant::now() < self.deadline {
             let (index, metadata) = log_client::ask_log(LogIndex(0), Duration::ZERO)?;
             let suspects = metadata.nodes().map(|node| node.id);
@@ -139,7 +175,11 @@ impl Wait {
                     .find(|it| *it == Outlook::FailingOver),
                 _ => lost.iter().map(|node| metadata.outlook(*node)).max(),
             };
-            match outlook.unwrap_or(Outlook::Settled) {
+            let least = match cause {
+                Some(Cause::NotServing) => Outlook::Undecided,
+                Some(Cause::Outage) | None => Outlook::Settled,
+            };
+            match outlook.map_or(least, |it| it.max(least)) {
                 Outlook::FailingOver => sleep(WaitEvent::Failover, FAILOVER_WAIT_POLL_INTERVAL),
                 Outlook::Undecided => {
                     sleep(WaitEvent::Failover, 2 * FAILOVER_WAIT_POLL_INTERVAL);

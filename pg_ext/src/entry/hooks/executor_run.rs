@@ -4,11 +4,12 @@
 
 use std::cell::Cell;
 
+use fdw::session::take_lost_nodes;
 use pg::compat::{Run, RunHook, raw};
 use pg::restart::Restart;
 use pgrx::prelude::*;
 
-use crate::txn::failover_wait::{self, Wait, catch_curable, may_repeat};
+use crate::txn::failover_wait::{self, Cause, Wait, catch_curable, may_repeat};
 use crate::txn::{deadlock, statement_snapshot};
 
 static mut PREVIOUS: pg_sys::ExecutorRun_hook_type = None;
@@ -34,7 +35,7 @@ impl RunHook for Hook {
                 }
             }
             if !statement_snapshot::is_the_portals(&*run.statement) {
-                return run.call(PREVIOUS);
+                return attempt(run);
             }
             let restart = if failover_wait::may_wait() { Restart::of(run.statement) } else { None };
             failover_wait::note_work();
@@ -70,7 +71,8 @@ unsafe fn repeat(run: Run, mut restart: Restart, mut error: *mut pg_sys::ErrorDa
             restart.roll_back();
             failover_wait::note_work();
             deadlock::discard_late_cancel();
-            if !pg::callback(|| Ok(wait.until_next_attempt(&fdw::session::take_lost_nodes())?)) {
+            let cause = Cause::of_caught(&*error);
+            if !pg::callback(|| Ok(wait.until_next_attempt(cause, &take_lost_nodes())?)) {
                 raw::ReThrowError(error);
             }
             let again = || {

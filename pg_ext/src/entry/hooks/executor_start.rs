@@ -85,9 +85,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         if !(was_serving && serving::serves_clients()) && is_run && pg_sys::ParallelWorkerNumber < 0
         {
-            pg::callback(|| {
-                serving::check_query(statement)?;
-                Ok(replicated::renew_snapshot_after_catch_up(statement)?)
+            pg::callback(|| match serving::check_query(statement) {
+                Ok(()) => Ok(replicated::renew_snapshot_after_catch_up(statement)?),
+                Err(refusal) => or_postpone(refusal.into()),
             });
         }
         if is_run && row_log::concerns(statement) {

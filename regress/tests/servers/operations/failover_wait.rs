@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, keys_on_node};
+use regress::{Session, TestCluster, eventually, keys_on_node};
 
-use super::bank::{add_standby, grows_by};
+use super::bank::{BOUND, add_standby, grows_by};
 use super::lost_disk::have_replicas;
 use super::promotion::{T, cluster_of};
-use crate::waiting::until;
+use crate::waiting::{code_of, until};
 
 /// Longer than any failover on a busy machine.
 const PATIENT: &str = "SET shardman.failover_wait = '50s'";
@@ -121,13 +121,18 @@ fn statements_wait_for_the_failover_of_a_frozen_node() -> anyhow::Result<()> {
     succeeded
 }
 
-#[test]
-fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
+fn cluster_without_replicas() -> anyhow::Result<TestCluster> {
     let cluster = TestCluster::up(3)?;
     cluster.session(1)?.run(&format!(
         "CREATE TABLE {T} (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
          INSERT INTO {T} SELECT i, 0 FROM generate_series(1, 100) AS i"
     ))?;
+    Ok(cluster)
+}
+
+#[test]
+fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
     let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     statements_succeed_after(&cluster, "kill")
 }
@@ -267,4 +272,52 @@ fn a_rolling_restart_under_load_fails_no_statement() -> anyhow::Result<()> {
     }
     ensure!(cluster.session(1)?.integer(&format!("SELECT sum(v) FROM {T}"))? == added);
     Ok(())
+}
+
+#[test]
+fn a_commit_does_not_need_a_node_that_has_only_returned_rows() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (here, there) = (keys_on_node(&cluster, T, 1)?[0], keys_on_node(&cluster, T, 3)?[0]);
+    let commit_after = |statement: &str| {
+        one.run(&format!("BEGIN; {statement}; {}", add_one(here)))?;
+        cluster.superuser(3)?.run(
+            "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE usename = 'shardman_node'
+               AND backend_type = 'client backend'",
+        )?;
+        // This has the coordinator notice the loss, as a read that waits for other nodes may.
+        let failure = one.failure(&format!("SAVEPOINT s; {statement}"))?;
+        ensure!(failure.code().code() == "08006", "{failure:?}");
+        one.run("ROLLBACK TO s")?;
+        Ok(code_of(&one.run("COMMIT")).map(str::to_owned))
+    };
+    ensure!(commit_after(&format!("SELECT count(*) FROM {T}"))?.is_none());
+    for statement in [format!("SELECT FROM {T} WHERE id = {there} FOR SHARE"), add_one(there)] {
+        ensure!(commit_after(&statement)?.as_deref() == Some("08006"), "{statement}");
+    }
+    ensure!((value_of(&one, here)?, value_of(&one, there)?) == (1, 0));
+    Ok(())
+}
+
+#[test]
+fn a_statement_waits_for_a_node_that_lacks_its_lease() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (patient, hasty) = (cluster.session(1)?, cluster.session(1)?);
+    let read = format!("SELECT v FROM {T} WHERE id = {}", keys_on_node(&cluster, T, 1)?[0]);
+    patient.run(PATIENT)?;
+    hasty.run("SET shardman.failover_wait = 0")?;
+    let is_refused = || code_of(&hasty.run(&read)) == Some("40001");
+    cluster.on_node("pause", 2)?;
+    cluster.on_node("pause", 3)?;
+    eventually("node 1 loses its lease", BOUND, || Ok(is_refused().then_some(())))?;
+    let read = &read;
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(move || patient.integer(read));
+        // Each refusal takes as long as an attempt of the other session.
+        let are_refused = is_refused() && is_refused();
+        cluster.on_node("resume", 2)?;
+        cluster.on_node("resume", 3)?;
+        ensure!(are_refused && waiting.join().expect("no panic")? == 0);
+        Ok(())
+    })
 }
