@@ -129,7 +129,7 @@ COMMENT ON COLUMN shardman.stat_progress_move.job_id IS 'the job, as in shardman
 COMMENT ON COLUMN shardman.stat_progress_move.part_names IS 'partitions that travel together';
 COMMENT ON COLUMN shardman.stat_progress_move.source IS 'node that they leave';
 COMMENT ON COLUMN shardman.stat_progress_move.destination IS 'node that gets them';
-COMMENT ON COLUMN shardman.stat_progress_move.phase IS 'starting, publishing, waiting for old transactions, preparing, copying, building indexes, catching up, cleaning up or finished';
+COMMENT ON COLUMN shardman.stat_progress_move.phase IS 'starting, publishing, waiting for old transactions, preparing, copying, building indexes, building replicas, catching up, cleaning up or finished';
 COMMENT ON COLUMN shardman.stat_progress_move.bytes_copied IS 'bytes that are copied';
 COMMENT ON COLUMN shardman.stat_progress_move.bytes_total IS 'bytes that there are to copy';
 COMMENT ON COLUMN shardman.stat_progress_move.rows_copied IS 'rows that are copied';

@@ -20,12 +20,14 @@ CREATE TABLE shardman.move (
     applied     pg_lsn,
     behind      bigint,
     stays       boolean NOT NULL DEFAULT false,
+    replica_nodes integer[] NOT NULL DEFAULT '{}',
     PRIMARY KEY (group_id, pnum)
 );
 COMMENT ON TABLE shardman.move IS 'partitions of colocation groups that are on the move; their tables cannot be altered meanwhile';
 COMMENT ON COLUMN shardman.move.snapshot IS 'on the destination: what the copy was read with; null before it is complete';
 COMMENT ON COLUMN shardman.move.stays IS 'the partition stays where it is, and the copy becomes a replica';
 COMMENT ON COLUMN shardman.move.applied IS 'on the destination: every change before this position of the source is in the copy';
+COMMENT ON COLUMN shardman.move.replica_nodes IS 'on the destination and on these nodes: they get replicas at the cutover, and follow the destination already';
 REVOKE ALL ON shardman.move FROM PUBLIC;
 GRANT SELECT ON shardman.move TO PUBLIC;
 
@@ -176,11 +178,11 @@ CREATE FUNCTION shardman.local_leftovers() RETURNS jsonb
             SELECT 'replication slot' AS kind, slot_name::text AS name,
                    format('holds back %s of WAL', pg_size_pretty(pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn))) AS detail
             FROM pg_replication_slots
-            WHERE starts_with(slot_name, 'shardman_move_') AND slot_name NOT IN (SELECT name FROM live)
+            WHERE starts_with(slot_name, 'shardman_move_') AND NOT EXISTS (SELECT FROM live WHERE slot_name ~ ('^' || name || '(_|$)'))
             UNION ALL
             SELECT 'publication', pubname::text, ''
             FROM pg_publication
-            WHERE starts_with(pubname, 'shardman_move_') AND pubname NOT IN (SELECT name FROM live)
+            WHERE starts_with(pubname, 'shardman_move_') AND NOT EXISTS (SELECT FROM live WHERE pubname ~ ('^' || name || '(_|$)'))
             UNION ALL
             SELECT 'table', format('shardman_moving.%I', c.relname),
                    pg_size_pretty(greatest(pg_table_size(c.oid), (SELECT sum(pg_table_size(s.relid)) FROM pg_partition_tree(c.oid) AS s)))

@@ -1160,6 +1160,10 @@ CREATE OR REPLACE FUNCTION shardman.partition_options(relid regclass) RETURNS te
 
 COMMENT ON FUNCTION shardman.undistribute_table(regclass) IS 'makes a sharded table, with its rows, an ordinary one of this node';
 
+ALTER TABLE shardman.move ADD replica_nodes integer[] NOT NULL DEFAULT '{}';
+COMMENT ON COLUMN shardman.move.replica_nodes IS 'on the destination and on these nodes: they get replicas at the cutover, and follow the destination already';
+COMMENT ON COLUMN shardman.stat_progress_move.phase IS 'starting, publishing, waiting for old transactions, preparing, copying, building indexes, building replicas, catching up, cleaning up or finished';
+
 CREATE OR REPLACE FUNCTION shardman.local_leftovers() RETURNS jsonb
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
@@ -1177,11 +1181,11 @@ CREATE OR REPLACE FUNCTION shardman.local_leftovers() RETURNS jsonb
             SELECT 'replication slot' AS kind, slot_name::text AS name,
                    format('holds back %s of WAL', pg_size_pretty(pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn))) AS detail
             FROM pg_replication_slots
-            WHERE starts_with(slot_name, 'shardman_move_') AND slot_name NOT IN (SELECT name FROM live)
+            WHERE starts_with(slot_name, 'shardman_move_') AND NOT EXISTS (SELECT FROM live WHERE slot_name ~ ('^' || name || '(_|$)'))
             UNION ALL
             SELECT 'publication', pubname::text, ''
             FROM pg_publication
-            WHERE starts_with(pubname, 'shardman_move_') AND pubname NOT IN (SELECT name FROM live)
+            WHERE starts_with(pubname, 'shardman_move_') AND NOT EXISTS (SELECT FROM live WHERE pubname ~ ('^' || name || '(_|$)'))
             UNION ALL
             SELECT 'table', format('shardman_moving.%I', c.relname),
                    pg_size_pretty(greatest(pg_table_size(c.oid), (SELECT sum(pg_table_size(s.relid)) FROM pg_partition_tree(c.oid) AS s)))

@@ -231,6 +231,8 @@ pub const RESTORE_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub const MOVE_FINAL_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two catch-up rounds of a move that finds no changes, or waits for locks.
 pub const MOVE_CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
+/// How long an attempt of a cutover waits for the new replica nodes to get in sync.
+pub const MOVE_REPLICA_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before the cutover of a move is retried after a transient error.
 pub const CUTOVER_RETRY_INTERVAL: Duration = Duration::from_millis(700);
 /// Interval at which the cutover of a move is attempted although a long transaction holds a lock on its tables.

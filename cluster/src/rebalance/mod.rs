@@ -21,4 +21,6 @@ pub use relocation::{Lsn, Relocation};
 pub use rounds::{CatchUpGoal, Rounds};
 pub use step::{Observed, ObservedDestination, ObservedSource, Step, next_step};
 pub use units::{Cutter, Piece, ends_unit, messages};
-pub use work::{CaughtUp, Index, LeafDescription, MoveCommand, MoveWork, SourceDescription};
+pub use work::{
+    CaughtUp, Index, LeafDescription, MoveCommand, MoveWork, NewReplicas, SourceDescription,
+};

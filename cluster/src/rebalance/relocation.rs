@@ -24,12 +24,29 @@ pub struct Relocation {
     /// The partition stays where it is, and the copy becomes a replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
+    /// The partition moves to this other node, and at that cutover the copy becomes its replica. The destination of
+    /// such a copy may be the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<NodeId>,
 }
 
 impl Relocation {
     /// The name of the slot and of the publication on the source.
     pub fn name(&self) -> String {
-        Self::name_of(self.place())
+        match self.follows {
+            None => Self::name_of(self.place()),
+            Some(_) => format!("{}_{}", Self::name_of(self.place()), self.destination),
+        }
+    }
+
+    /// The copy that this move makes for a replica on `node`.
+    pub fn copy_for(&self, node: NodeId) -> Relocation {
+        Relocation { destination: node, follows: Some(self.destination), ..*self }
+    }
+
+    /// The replica that `node` has after this move.
+    pub fn replica_on(&self, node: NodeId) -> Relocation {
+        Relocation { source: self.destination, destination: node, stays: true, ..*self }
     }
 
     /// The group and the partition.
@@ -42,11 +59,18 @@ impl Relocation {
         format!("{}{group}_{partition}", Self::PREFIX)
     }
 
-    /// The inverse of [`Relocation::name_of`]; `None` for other names.
+    /// The partition of a [name](Relocation::name); `None` for other names.
     pub fn place_of(name: &str) -> Option<(TableId, PartitionNumber)> {
-        let (group, partition) = name.strip_prefix(Self::PREFIX)?.split_once('_')?;
+        let numbers: Vec<&str> = name.strip_prefix(Self::PREFIX)?.split('_').collect();
+        let (group, partition, suffix) = match numbers[..] {
+            [group, partition] => (group, partition, String::new()),
+            [group, partition, node] => {
+                (group, partition, format!("_{}", node.parse::<u32>().ok()?))
+            }
+            _ => return None,
+        };
         let place = (TableId(group.parse().ok()?), PartitionNumber(partition.parse().ok()?));
-        (Self::name_of(place) == name).then_some(place)
+        (Self::name_of(place) + &suffix == name).then_some(place)
     }
 
     /// What names of slots and publications of moves begin with.
@@ -77,6 +101,27 @@ impl FromStr for Lsn {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_copy_of_a_move_has_a_name_that_leads_to_its_partition() {
+        let (group, partition) = (TableId(7), PartitionNumber(1));
+        let (source, destination) = (NodeId(1), NodeId(2));
+        let moved = Relocation {
+            job: 1,
+            group,
+            partition,
+            source,
+            destination,
+            stays: false,
+            follows: None,
+        };
+        let names = [moved.name(), moved.copy_for(source).name()];
+        assert_eq!(names, ["shardman_move_7_1", "shardman_move_7_1_1"]);
+        assert!(names.iter().all(|name| Relocation::place_of(name) == Some((group, partition))));
+        for other in ["7", "7_01", "7_1_", "7_1_x", "7_1_01", "7_1_1_1"] {
+            assert_eq!(Relocation::place_of(&format!("{}{other}", Relocation::PREFIX)), None);
+        }
+    }
 
     #[test]
     fn positions_read_back() {

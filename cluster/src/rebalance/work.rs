@@ -30,6 +30,22 @@ pub enum MoveCommand {
     },
     /// The cutover: every node updates the shard map; source and destination swap local and remote partition.
     Switch(Relocation),
+    /// The same, and the copies on further nodes become the partition's replicas.
+    SwitchWithReplicas {
+        /// The move.
+        relocation: Relocation,
+        /// The replicas that it brings along.
+        replicas: NewReplicas,
+    },
+}
+
+/// The replicas that a partition has from the cutover of its move on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewReplicas {
+    /// Each replica node, with the name of the stream that it gets from the move's destination.
+    pub streams: Vec<(NodeId, String)>,
+    /// A position of the destination's WAL from before the cutover. Earlier changes are of an earlier stay there.
+    pub since: Lsn,
 }
 
 /// A piece of work in a transaction of its own, on one node.
@@ -119,6 +135,14 @@ pub enum MoveWork {
         relocation: Relocation,
         /// The source's decisions: the stream brings later ones only.
         decisions: String,
+    },
+    /// On the destination of a move and on its future replica nodes: the streams between them are to get in sync, though
+    /// they may bring no partition yet. Returns the node's WAL position as an [`Lsn`].
+    ExpectReplicas {
+        /// The move.
+        relocation: Relocation,
+        /// The future replica nodes.
+        nodes: Vec<NodeId>,
     },
     /// On the source: waits until nodes with replicas have received everything.
     WaitForHolders {

@@ -110,6 +110,27 @@ pub fn missing(all: &[Replicated], active: &[NodeId], zones: &Zones) -> Vec<Plac
     missing
 }
 
+/// The nodes that get replicas of a partition with its move to `moved.destination`: those where they would be
+/// [`missing`] afterwards. A partition that has no replica now gets them later, so that it can move although none can
+/// be built.
+pub fn after_move(
+    all: &[Replicated],
+    moved: Place,
+    active: &[NodeId],
+    zones: &Zones,
+) -> Vec<NodeId> {
+    let it = (moved.group, moved.partition);
+    let mut all = all.to_vec();
+    match all.iter_mut().find(|one| (one.group, one.partition) == it) {
+        Some(one) if !one.replicas.is_empty() => {
+            (one.node, one.replicas) = (moved.destination, Vec::new());
+        }
+        _ => return Vec::new(),
+    }
+    let missing = missing(&all, active, zones).into_iter();
+    missing.filter(|one| (one.group, one.partition) == it).map(|one| one.destination).collect()
+}
+
 /// Replicas that are more than wanted: those on nodes that are down, then those that share a zone, then the oldest, but
 /// never the one on the node that is to have all. A replica in sync goes only when those that stay are in sync
 /// too; `is_in_sync` is given the source and the replica node.
@@ -201,6 +222,27 @@ mod tests {
         assert_eq!(
             missing(&all, &nodes(&[1, 2, 3, 4]), &Zones::default()),
             [all[1].place(NodeId(1))]
+        );
+    }
+
+    #[test]
+    fn a_partition_that_moves_gets_its_replicas_where_the_destination_has_the_others() {
+        let all = [
+            replicated(0, 1, &[2], 1),
+            replicated(1, 3, &[1], 1),
+            replicated(2, 1, &[], 1),
+            replicated(3, 1, &[2], 0),
+            replicated(4, 2, &[1, 3], 2),
+        ];
+        let after = |number: usize, node| {
+            after_move(&all, all[number].place(NodeId(node)), &nodes(&[1, 2, 3]), &Zones::default())
+        };
+        assert_eq!(after(0, 3), nodes(&[1]));
+        assert_eq!(after(4, 3), nodes(&[1, 2]));
+        assert_eq!(
+            (after(2, 3), after(3, 3)),
+            (vec![], vec![]),
+            "there is none, or none is wanted"
         );
     }
 

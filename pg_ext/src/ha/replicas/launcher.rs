@@ -109,7 +109,7 @@ fn sources() -> Result<(BTreeSet<NodeId>, Vec<NodeId>), Report> {
         return Ok(Default::default());
     }
     let registry = registry()?;
-    let held: BTreeSet<_> = local::all()?.into_iter().map(|held| held.source).collect();
+    let held = local::sources()?;
     let members = registry.members().iter();
     let others = members.map(|member| member.id).filter(|it| !held.contains(it)).collect();
     let is_active = |node: &NodeId| registry.member(*node).is_some_and(|member| member.is_active);

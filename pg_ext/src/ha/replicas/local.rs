@@ -1,5 +1,6 @@
 //! Replicas that are on this node.
 
+use std::collections::BTreeSet;
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -14,6 +15,7 @@ use pg::{Report, query, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
+use super::expected;
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::{find_by_name, find_relation};
@@ -107,6 +109,13 @@ pub fn all() -> Result<Vec<Held>, Report> {
     held.collect()
 }
 
+/// The nodes that this one has to follow: their partitions have replicas here, or are about to get some by a move.
+pub fn sources() -> Result<BTreeSet<NodeId>, Report> {
+    // A cutover may commit in between, and turns the one kind into the other.
+    let expected = expected::sources()?;
+    Ok(all()?.into_iter().map(|held| held.source).chain(expected).collect())
+}
+
 /// Makes the copies of a partition, which have everything before `since`, its replica.
 pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
     let (group, number, source) = columns_of(relocation);
@@ -143,9 +152,7 @@ pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
 
 /// Records that the source now streams all changes of the replica, and stores its commit `decisions`, given as JSON.
 pub fn complete(relocation: &Relocation, decisions: &str) -> Result<(), Report> {
-    let (group, number, source) = columns_of(relocation);
     let _acting = ActingAs::owner_of_the_catalogs();
-    note_change();
     // The stream may be inserting the same decisions.
     Spi::run("LOCK TABLE shardman_replica.commit_decision IN SHARE ROW EXCLUSIVE MODE")?;
     query::update(
@@ -154,6 +161,13 @@ pub fn complete(relocation: &Relocation, decisions: &str) -> Result<(), Report> 
          ON CONFLICT DO NOTHING",
         &[decisions.into()],
     )?;
+    mark_complete(relocation)
+}
+
+/// Records that the source streams all changes of the replica.
+pub fn mark_complete(relocation: &Relocation) -> Result<(), Report> {
+    let (group, number, source) = columns_of(relocation);
+    note_change();
     query::update(
         "UPDATE shardman.held_replica SET is_complete = true WHERE group_id = $1 AND pnum = $2
            AND source = $3",
@@ -237,6 +251,7 @@ pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
 /// Unregisters all replicas of `source`, which have missed changes, and resets its position. [`sweep`] drops the
 /// tables.
 pub fn unregister_all_of(source: NodeId) -> Result<(), Report> {
+    expected::forget(source)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let sql = "DELETE FROM shardman_replica.commit_decision WHERE coordinator = $1";
     query::update(sql, &[(source.0 as i32).into()])?;

@@ -6,15 +6,18 @@
 //! replicas. When a node is down, a failover job has its last changes applied (`last_changes`) and promotes its
 //! replicas; missing ones are rebuilt (`reconciler`). Statements may read a local replica (`reads`) as long as the
 //! source's commits wait for it (`leases`). Before a table's definition changes, its replicas get all its rows
-//! (`drain`), and then change with it (`schema`).
+//! (`drain`), and then change with it (`schema`). A partition that moves has new replicas from its cutover on
+//! (`expected`, `moved`).
 
 mod applier;
 mod drain;
+mod expected;
 mod journal;
 mod last_changes;
 mod launcher;
 mod leases;
 mod local;
+mod moved;
 mod output;
 mod prepared;
 mod progress;
@@ -36,9 +39,11 @@ use crate::node::origin::timeline;
 use crate::node::worker;
 
 pub use drain::{drain_streams, drop_unable_to_follow};
+pub use expected::{expect, replica_nodes as expected_replica_nodes};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch_lease};
 pub use local::{adopt, complete, drop_all, note_change};
+pub use moved::{begin_after_move, does_not_follow};
 pub use prepared::check_prepare;
 pub use progress::{PROGRESS, are_received};
 pub use publisher::{
@@ -46,7 +51,7 @@ pub use publisher::{
     replica_node_of, replica_nodes_of, streams, wait_for_replica_nodes,
 };
 pub use reads::replicas;
-pub use reconciler::{Reconciler, may_have_replicas, set_wanted_count};
+pub use reconciler::{Reconciler, may_have_replicas, nodes_after_move, set_wanted_count};
 pub use schema::{
     Following, add_table, align, align_everywhere, can_follow, drop_table, lock_replicas,
     relations_of, up_to_date, wait_until_applied,

@@ -186,7 +186,7 @@ fn receive(source: NodeId) -> Result<(), Report> {
 
 /// The source and the name of its stream; `None` if it is not active or has no replicas here.
 fn find_stream(source: NodeId) -> Result<Option<(Member, String)>, Report> {
-    if !local::all()?.iter().any(|held| held.source == source) {
+    if !local::sources()?.contains(&source) {
         return Ok(None);
     }
     let me = my_identity()?.node_id;

@@ -1,12 +1,13 @@
 //! Submits the jobs that fail over nodes and rebuild missing replicas, and drops surplus replicas.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
 use cluster::ddl::DroppedReplicas;
 use cluster::jobs::{JobKind, JobStatus, may_make_replica, room_for_replicas};
 use cluster::metadata::{Metadata, NodeState};
-use cluster::sharding::{Place, Replicated, missing, surplus};
+use cluster::rebalance::Relocation;
+use cluster::sharding::{Place, Replicated, after_move, missing, surplus};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::session::current_user;
 use pg::transaction::{catching_errors, in_transaction};
@@ -17,12 +18,16 @@ use super::sql::drop_everywhere;
 use crate::catalog::replica_levels::levels;
 use crate::catalog::{ActingAs, registry};
 use crate::jobs::{now, submit_as};
+use crate::node::log_client::local_metadata;
 use crate::node::role::random_hex;
+use crate::node::serving::has_catalog_0_3;
 use crate::partitions::lookup::part_name;
-use crate::rpc::observers::Observers;
+use crate::rpc::observers::{Answers, Observers};
 use crate::schema_change::lock_ddl;
 use crate::settings;
 use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL, STATUS_QUERY_TIMEOUT};
+
+const LOCAL_REPLICAS: &str = "SELECT shardman.local_replicas()::pg_catalog.text";
 
 /// The state that the reconciler keeps between its checks.
 #[derive(Default)]
@@ -115,37 +120,16 @@ impl Reconciler {
             self.nodes = None;
             return Ok(Due::default());
         }
-        let sql = "SELECT shardman.local_replicas()::pg_catalog.text";
         let nodes = self.nodes.get_or_insert_with(Observers::of_nodes_that_are_up);
-        for (node, held) in nodes.ask(sql, STATUS_QUERY_TIMEOUT)?.answers {
+        for (node, held) in nodes.ask(LOCAL_REPLICAS, STATUS_QUERY_TIMEOUT)?.answers {
             self.known.insert(node, (Instant::now(), held));
         }
         let timeout = settings::replica_timeout().max(2 * RECONCILER_INTERVAL);
         self.known.retain(|_, (heard, _)| heard.elapsed() <= timeout);
         let registry = registry()?;
         self.known.retain(|node, _| registry.member(*node).is_some());
-        let replicas_of = |group: TableId, number: u16, source: NodeId| {
-            let mut held: Vec<(i64, NodeId)> = Vec::new();
-            for (node, (_, replicas)) in &self.known {
-                let is_it = |one: &&LocalReplica| {
-                    let LocalReplica { group_id, pnum, source: of, is_complete, .. } = **one;
-                    is_complete && (group_id, pnum, of) == (group.0, number, source.0)
-                };
-                held.extend(replicas.iter().filter(is_it).map(|one| (one.made, *node)));
-            }
-            held.sort_unstable_by(|one, other| other.cmp(one));
-            held.into_iter().map(|(_, node)| node).collect()
-        };
-        let mut all = Vec::new();
-        for (group, wanted) in wanted {
-            for (number, node) in (0u16..).zip(registry.placement(group).unwrap_or_default()) {
-                let replicas = replicas_of(group, number, *node);
-                let (partition, node) = (PartitionNumber(number), *node);
-                all.push(Replicated { group, partition, node, replicas, wanted });
-            }
-        }
-        let active = registry.members().iter().filter(|member| member.is_active);
-        let active: Vec<_> = active.map(|member| member.id).collect();
+        let known: Vec<_> = self.known.iter().map(|(node, (_, held))| (*node, &held[..])).collect();
+        let (all, active) = (partitions(wanted, &known)?, active_nodes()?);
         let missing = missing(&all, &active, metadata.zones()).into_iter();
         let missing = missing.map(|it| Ok((it, part_name(it.group, it.partition)?)));
         Ok(Due {
@@ -155,6 +139,64 @@ impl Reconciler {
             }),
         })
     }
+}
+
+/// The partitions of the groups in `wanted`, each with the nodes that are `known` to have a complete replica.
+fn partitions(
+    wanted: BTreeMap<TableId, u16>,
+    known: &[(NodeId, &[LocalReplica])],
+) -> Result<Vec<Replicated>, Report> {
+    let registry = registry()?;
+    let replicas_of = |group: TableId, number: u16, source: NodeId| {
+        let mut held: Vec<(i64, NodeId)> = Vec::new();
+        for (node, replicas) in known {
+            let is_it = |one: &&LocalReplica| {
+                let LocalReplica { group_id, pnum, source: of, is_complete, .. } = **one;
+                is_complete && (group_id, pnum, of) == (group.0, number, source.0)
+            };
+            held.extend(replicas.iter().filter(is_it).map(|one| (one.made, *node)));
+        }
+        held.sort_unstable_by(|one, other| other.cmp(one));
+        held.into_iter().map(|(_, node)| node).collect()
+    };
+    let mut all = Vec::new();
+    for (group, wanted) in wanted {
+        for (number, node) in (0u16..).zip(registry.placement(group).unwrap_or_default()) {
+            let replicas = replicas_of(group, number, *node);
+            let (partition, node) = (PartitionNumber(number), *node);
+            all.push(Replicated { group, partition, node, replicas, wanted });
+        }
+    }
+    Ok(all)
+}
+
+fn active_nodes() -> Result<Vec<NodeId>, Report> {
+    Ok(registry()?.members().iter().filter(|it| it.is_active).map(|it| it.id).collect())
+}
+
+/// The nodes that get replicas with a move; a transient error unless all nodes answer. Needs a transaction.
+pub fn nodes_after_move(
+    relocation: &Relocation,
+    nodes: &mut Observers,
+) -> Result<Vec<NodeId>, Report> {
+    let Relocation { group, partition, source, destination, .. } = *relocation;
+    let wanted = levels()?;
+    if wanted.get(&group).is_none_or(|count| *count == 0) || !has_catalog_0_3() {
+        return Ok(Vec::new());
+    }
+    let Answers { answers, errors } =
+        nodes.ask::<Vec<LocalReplica>>(LOCAL_REPLICAS, STATUS_QUERY_TIMEOUT)?;
+    if !errors.is_empty() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+            "could not ask all nodes for their replicas",
+        )
+        .detail(errors.join("; "))
+        .hint("The job tries again by itself. A move needs all nodes up."));
+    }
+    let known: Vec<_> = answers.iter().map(|(node, held)| (*node, &held[..])).collect();
+    let moved = Place { group, partition, source, destination };
+    Ok(after_move(&partitions(wanted, &known)?, moved, &active_nodes()?, local_metadata()?.zones()))
 }
 
 /// Submits a failover for each node that needs one. All nodes do so, under a key that makes it one job. Returns whether

@@ -169,6 +169,14 @@ pub fn lock_replicas(table: TableId) -> Result<Vec<(pg_sys::Oid, Leaf)>, Report>
     replicas_of(table)
 }
 
+/// Has changes for the replicas of a colocation group wait for this transaction.
+pub fn lock_group(group: TableId) -> Result<(), Report> {
+    for table in registry()?.tables().iter().filter(|table| table.group_id == group) {
+        lock_definition(table.table_id, pg_sys::ExclusiveLock);
+    }
+    Ok(())
+}
+
 /// Drops the group's replicas if this node replays the schema change late: rows of the new definition may have arrived.
 fn drop_if_replaying(table: TableId) -> Result<(), Report> {
     match held_of(table)?.first().filter(|_| schema_change::is_replaying()) {

@@ -75,7 +75,7 @@ impl Default for FollowerMonitor {
 struct Known {
     standby: Option<Standby>,
     replica_nodes: ReplicaNodes,
-    /// The names of the streams to replica nodes, and whether each publishes partitions.
+    /// The names of the streams to replica nodes, and whether each publishes partitions or is about to.
     streams: Vec<(String, bool)>,
 }
 
@@ -320,7 +320,12 @@ fn known(me: NodeId) -> Result<Option<Known>, Report> {
     };
     let standby = standbys.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
     let replica_nodes = replica_nodes.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
+    // Read before the streams: a cutover may commit in between, and gives an expected stream its partition.
+    let expected = replicas::expected_replica_nodes()?;
     let (replica_nodes, mut streams) = (replica_nodes.unwrap_or_default(), replicas::streams()?);
+    for (name, is_wanted) in &mut streams {
+        *is_wanted |= replica_node_of(name).is_some_and(|node| expected.contains(&node));
+    }
     for replica_node in &replica_nodes.in_sync {
         if !streams.iter().any(|(name, _)| replica_node_of(name) == Some(*replica_node)) {
             // The node's stream is gone, so it must be recorded as out of sync.

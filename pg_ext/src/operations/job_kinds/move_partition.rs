@@ -63,7 +63,8 @@ impl MovePartition {
 
     fn relocation(&self, driving: &JobDriver) -> Relocation {
         let MovePartition { group, partition, source, destination, stays } = *self;
-        Relocation { job: driving.job().id.0 as i64, group, partition, source, destination, stays }
+        let job = driving.job().id.0 as i64;
+        Relocation { job, group, partition, source, destination, stays, follows: None }
     }
 }
 

@@ -98,7 +98,7 @@ pub fn choose(source: NodeId, replicas: &[(Replica, NodeId)]) -> Result<Vec<Relo
 
 /// The promotion of a replica in the form that nodes send each other.
 pub fn relocation(Place { group, partition, source, destination }: Place) -> Relocation {
-    Relocation { job: 0, group, partition, source, destination, stays: false }
+    Relocation { job: 0, group, partition, source, destination, stays: false, follows: None }
 }
 
 /// Promotes the chosen replicas on all nodes. The current transaction must hold the DDL lock.

@@ -7,7 +7,7 @@
 use cluster::NodeId;
 use cluster::ddl::DroppedReplicas;
 use cluster::jobs::JobId;
-use cluster::rebalance::{MoveCommand, Relocation};
+use cluster::rebalance::{MoveCommand, NewReplicas, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA};
 use pg::{Report, query, syscache};
 use pgrx::prelude::*;
@@ -44,7 +44,10 @@ pub fn apply(command: &MoveCommand) -> Result<(), Report> {
             *timeout_ms,
             pg_sys::AccessExclusiveLock,
         ),
-        MoveCommand::Switch(relocation) => cut_over(relocation, MOVING_SCHEMA, me),
+        MoveCommand::Switch(relocation) => cut_over(relocation, MOVING_SCHEMA, None, me),
+        MoveCommand::SwitchWithReplicas { relocation, replicas } => {
+            cut_over(relocation, MOVING_SCHEMA, Some(replicas), me)
+        }
     }
 }
 
@@ -53,7 +56,7 @@ pub fn apply(command: &MoveCommand) -> Result<(), Report> {
 pub fn apply_promotion(relocation: &Relocation) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
-    cut_over(relocation, REPLICA_SCHEMA, my_identity()?.node_id)?;
+    cut_over(relocation, REPLICA_SCHEMA, None, my_identity()?.node_id)?;
     // Dropping a temporary view of another session would forbid PREPARE TRANSACTION.
     // SAFETY: the backend's own flags. Jobs and node sessions have no temporary tables whose buffers would need it.
     unsafe { pg_sys::MyXactFlags &= !(pg_sys::XACT_FLAGS_ACCESSEDTEMPNAMESPACE as i32) };
@@ -126,7 +129,12 @@ pub fn relations_of(relocation: &Relocation) -> Result<Vec<pg_sys::Oid>, Report>
     Ok([parents, with_subpartitions(leaves)?].concat())
 }
 
-fn cut_over(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Report> {
+fn cut_over(
+    relocation: &Relocation,
+    copies: &str,
+    new: Option<&NewReplicas>,
+    me: NodeId,
+) -> Result<(), Report> {
     let leaves = leaves(relocation)?;
     if me == relocation.source {
         make_remote(&leaves, copies)?;
@@ -144,6 +152,9 @@ fn cut_over(relocation: &Relocation, copies: &str, me: NodeId) -> Result<(), Rep
     // The partition's replicas followed the former source.
     let Relocation { group, partition, .. } = *relocation;
     replicas::drop_replicas(&DroppedReplicas { group, partition: Some(partition), node: None })?;
+    if let Some(new) = new {
+        replicas::begin_after_move(relocation, new, me)?;
+    }
     forget(relocation)
 }
 

@@ -6,25 +6,20 @@ use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
-use cluster::rebalance::{
-    CatchUpGoal, CaughtUp, Lsn, MoveCommand, MoveWork, Observed, ObservedDestination, Relocation,
-    Step, next_step,
-};
-use pg::json::to_json;
+use cluster::rebalance::{CatchUpGoal, Lsn, MoveCommand, MoveWork, Relocation, Step, next_step};
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
-use pg::{Report, query, wait};
+use pg::{Report, wait};
 use pgrx::prelude::*;
-use serde::de::DeserializeOwned;
 
 use super::cutover;
 use super::cutover_timer::CutoverTimer;
-use super::destination::key;
-use crate::catalog::{Member, forget_registry, registry, replica_levels};
-use crate::ddl::common::in_use::{group_is_gone, promoted_elsewhere};
-use crate::jobs::errors::unknown_node;
+use super::replica_targets::ReplicaTargets;
+use super::target::{
+    ReportProgress, SlotChanges, Target, answer, node_of, open, open_stream, run_work,
+};
+use crate::catalog::{registry, replica_levels};
 use crate::node::identity::my_identity;
-use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::peers;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change::{self, lock_ddl, send};
@@ -48,13 +43,11 @@ const FIRST_LOCK_TIMEOUT_MS: u32 = 25;
 /// A move under way.
 pub struct Driver<'a> {
     relocation: Relocation,
-    source: AutonomousConnection,
-    destination: AutonomousConnection,
+    target: Target,
+    /// The copies that become the partition's replicas at the cutover.
+    replicas: ReplicaTargets,
     report_progress: ReportProgress<'a>,
 }
-
-/// Shows users what the move waits for; an empty text clears the message. Fails if the job has another driver by now.
-pub type ReportProgress<'a> = &'a mut dyn FnMut(&str) -> Result<(), Report>;
 
 impl<'a> Driver<'a> {
     /// Connects to the source and the destination.
@@ -62,14 +55,8 @@ impl<'a> Driver<'a> {
         relocation: Relocation,
         report_progress: ReportProgress<'a>,
     ) -> Result<Self, Report> {
-        let (source, destination) = in_transaction(|| {
-            forget_registry();
-            let registry = registry()?;
-            let member = |id| registry.member(id).cloned().ok_or_else(|| unknown_node(id));
-            Ok((member(relocation.source)?, member(relocation.destination)?))
-        })?;
-        let (source, destination) = (open(&source)?, open(&destination)?);
-        Ok(Driver { relocation, source, destination, report_progress })
+        let (target, replicas) = (Target::open(relocation)?, ReplicaTargets::of(relocation));
+        Ok(Driver { relocation, target, replicas, report_progress })
     }
 
     /// Takes steps until the partition is there and nothing is left of the move.
@@ -86,16 +73,18 @@ impl<'a> Driver<'a> {
     }
 
     fn take_steps(&mut self) -> Result<bool, Report> {
-        let (relocation, mut last) = (self.relocation, None);
+        let mut last = None;
         loop {
-            let observed = self.observe()?;
+            let observed = self.target.observe()?;
             let step = next_step(&observed);
-            if last != Some(step) && observed.is_registered && step != Step::Register {
-                let phase = phase_of(step).to_owned();
-                self.at_destination(&MoveWork::Note { relocation, phase })?;
+            if last.replace(step) != Some(step) && observed.is_registered && step != Step::Register
+            {
+                self.note_phase(phase_of(step))?;
             }
-            let previous = last.replace(step);
             pg::failpoint::reach(format_args!("move-{step:?}"));
+            if self.target.build(step, self.report_progress)? {
+                continue;
+            }
             match step {
                 // A schema change may have ended an earlier attempt, and the replica may no longer be wanted.
                 Step::Register if self.relocation.stays => {
@@ -104,29 +93,16 @@ impl<'a> Driver<'a> {
                     return Ok(false);
                 }
                 Step::Register => self.register()?,
-                Step::Publish => self.at_source(&MoveWork::Publish(self.relocation))?,
-                Step::MakeSlot => self.make_slot()?,
-                Step::MakeLeaves => {
-                    // An earlier attempt may have made the slot and ended before the wait that follows.
-                    if previous != Some(Step::MakeSlot) {
-                        self.make_slot()?;
-                    }
-                    let description = answer(&mut self.source, &MoveWork::Describe(relocation))?;
-                    self.at_destination(&MoveWork::MakeLeaves { relocation, description })?;
+                Step::CatchUp => {
+                    self.build_replicas()?;
+                    self.catch_up_and_cut_over()?;
                 }
-                Step::Discard => self.at_destination(&MoveWork::Discard(self.relocation))?,
-                Step::Copy => self.copy()?,
-                Step::MakeIndexes => {
-                    let description = answer(&mut self.source, &MoveWork::Describe(relocation))?;
-                    self.at_destination(&MoveWork::MakeIndexes { relocation, description })?;
-                }
-                Step::CatchUp => self.catch_up_and_cut_over()?,
                 Step::CleanUp => self.clean_up()?,
                 // A promotion on the destination has done the move's work, but left its row.
                 Step::Finish if observed.is_registered => {
                     everywhere(MoveCommand::Forget(self.relocation))?;
                 }
-                Step::Finish => return Ok(true),
+                _ => return Ok(true),
             }
         }
     }
@@ -137,65 +113,35 @@ impl<'a> Driver<'a> {
         everywhere(MoveCommand::Forget(self.relocation))
     }
 
+    fn clean_up(&mut self) -> Result<(), Report> {
+        self.target.clean_up()?;
+        self.replicas.clean_up()
+    }
+
+    fn note_phase(&mut self, phase: &str) -> Result<(), Report> {
+        let (relocation, phase) = (self.relocation, phase.to_owned());
+        self.target.at_destination(&MoveWork::Note { relocation, phase })
+    }
+
+    fn build_replicas(&mut self) -> Result<(), Report> {
+        if !self.replicas.choose()? {
+            return Ok(());
+        }
+        self.note_phase("building replicas")?;
+        self.replicas.build(self.report_progress)?;
+        self.note_phase(phase_of(Step::CatchUp))
+    }
+
     fn register(&self) -> Result<(), Report> {
         everywhere(MoveCommand::Register { relocation: self.relocation, after: None })
-    }
-
-    fn observe(&mut self) -> Result<Observed, Report> {
-        let relocation = self.relocation;
-        let (at, is_registered) = in_transaction(|| {
-            let [group, partition] = key(&relocation);
-            let is_registered = query::get_one::<bool>(
-                "SELECT EXISTS (SELECT FROM shardman.move WHERE group_id = $1 AND pnum = $2
-                        AND job_id = $3)",
-                &[group, partition, relocation.job.into()],
-            )?;
-            Ok((node_of(&relocation)?, is_registered == Some(true)))
-        })?;
-        let source = answer(&mut self.source, &MoveWork::ObserveSource(relocation))?;
-        let observe = MoveWork::ObserveDestination(relocation);
-        let destination: ObservedDestination = answer(&mut self.destination, &observe)?;
-        let is_there =
-            if relocation.stays { destination.is_held } else { at == relocation.destination };
-        // Before the registration, which checks the place, this node may not have heard of the last move.
-        if is_registered && !is_there && at != relocation.source {
-            return Err(promoted_elsewhere(at));
-        }
-        Ok(Observed { is_registered, is_there, source, destination })
-    }
-
-    fn at_source(&mut self, work: &MoveWork) -> Result<(), Report> {
-        run_work(&mut self.source, work)
-    }
-
-    fn at_destination(&mut self, work: &MoveWork) -> Result<(), Report> {
-        run_work(&mut self.destination, work)
-    }
-
-    fn clean_up(&mut self) -> Result<(), Report> {
-        self.at_source(&MoveWork::CleanUp(self.relocation))?;
-        self.at_destination(&MoveWork::CleanUp(self.relocation))
-    }
-
-    fn make_slot(&mut self) -> Result<(), Report> {
-        let old: Vec<String> = answer(&mut self.source, &MoveWork::OldTransactions)?;
-        if !old.is_empty() {
-            let source = self.relocation.source;
-            (self.report_progress)(&format!(
-                "waits for transactions of node {source}: {}",
-                old.join("; ")
-            ))?;
-        }
-        self.at_source(&MoveWork::MakeSlot(self.relocation))?;
-        (self.report_progress)("")
     }
 
     /// Describes the blockers of the cutover in one line; `None` if there are none, or the nodes cannot be asked.
     fn holders_of_locks(&mut self) -> Option<String> {
         let work = MoveWork::HoldersOfLocks(self.relocation);
         let both = [
-            (self.relocation.source, &mut self.source),
-            (self.relocation.destination, &mut self.destination),
+            (self.relocation.source, &mut self.target.source),
+            (self.relocation.destination, &mut self.target.destination),
         ];
         let mut lines = Vec::new();
         for (node, session) in both {
@@ -205,25 +151,15 @@ impl<'a> Driver<'a> {
         (!lines.is_empty()).then(|| lines.join("; "))
     }
 
-    fn copy(&mut self) -> Result<(), Report> {
-        let work = to_json(&MoveWork::Copy(self.relocation))?;
-        let sql = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT shardman.move_work($1); COMMIT";
-        self.destination.ask(RemoteQuery::new(sql, &[&work])).map(drop)
-    }
-
-    fn changes(&mut self) -> SlotChanges<'_> {
-        let relocation = self.relocation;
-        SlotChanges { destination: &mut self.destination, relocation, is_last: false }
-    }
-
-    /// Returns without a cutover if a promotion has taken the partition from the source.
+    /// Returns without a cutover if a promotion has taken the partition from the source, or if its replicas belong on
+    /// other nodes by now.
     fn catch_up_and_cut_over(&mut self) -> Result<(), Report> {
         let mut last_try = Instant::now();
         let mut last_logged = None;
         let mut timeout_ms = FIRST_LOCK_TIMEOUT_MS;
         loop {
             pg::worker::reread_settings();
-            self.changes().catch_up(SMALL_LAG)?;
+            self.catch_up(SMALL_LAG)?;
             if in_transaction(|| has_left_source(&self.relocation))? {
                 return (self.report_progress)("");
             }
@@ -258,44 +194,54 @@ impl<'a> Driver<'a> {
         }
     }
 
+    /// The changes that each copy lacks.
+    fn changes(&mut self) -> impl Iterator<Item = SlotChanges<'_>> {
+        std::iter::once(&mut self.target).chain(self.replicas.targets()).map(Target::changes)
+    }
+
+    fn catch_up(&mut self, goal: CatchUpGoal) -> Result<(), Report> {
+        self.changes().try_for_each(|mut changes| changes.catch_up(goal).map(drop))
+    }
+
     /// Turns the copy into a replica: while writers are blocked, the partition is added to the source's stream.
     fn begin_replica(&mut self, timeout_ms: u32) -> Result<(), Report> {
-        let name: String = answer(&mut self.destination, &MoveWork::NameStream(self.relocation))?;
-        self.at_source(&MoveWork::OpenStream { name: name.clone() })?;
-        self.at_source(&MoveWork::KeepChanges { name: name.clone() })?;
-        self.changes().catch_up(FEW_CHANGES)?;
+        let name =
+            open_stream(&mut self.target.source, &mut self.target.destination, self.relocation)?;
+        self.target.changes().catch_up(FEW_CHANGES)?;
         // The destination may wait for a schema change that waits for the source. No detector knows
         // that the two sessions belong together.
         let lock_timeout = MOVE_FINAL_CATCH_UP_TIMEOUT.as_millis() as u64;
-        self.destination.ask(RemoteQuery::new("SET lock_timeout = $1", &[&lock_timeout]))?;
-        self.source.ask("BEGIN")?;
+        self.target.destination.ask(RemoteQuery::new("SET lock_timeout = $1", &[&lock_timeout]))?;
+        self.target.source.ask("BEGIN")?;
         let handed_over = self.hand_over(timeout_ms, name);
         if handed_over.is_err() {
             // A session that is lost has rolled back.
-            self.source.ask("ROLLBACK").ok();
+            self.target.source.ask("ROLLBACK").ok();
         }
-        handed_over.and(self.destination.ask("SET lock_timeout = 0"))?;
+        handed_over.and(self.target.destination.ask("SET lock_timeout = 0"))?;
         let (relocation, decisions) =
-            (self.relocation, answer(&mut self.source, &MoveWork::Decisions)?);
-        self.at_destination(&MoveWork::Complete { relocation, decisions })?;
+            (self.relocation, answer(&mut self.target.source, &MoveWork::Decisions)?);
+        self.target.at_destination(&MoveWork::Complete { relocation, decisions })?;
         everywhere(MoveCommand::Forget(self.relocation))
     }
 
     /// Applies the last changes and starts streaming, in the source's open transaction, which blocks writers.
     fn hand_over(&mut self, timeout_ms: u32, name: String) -> Result<(), Report> {
         let relocation = self.relocation;
-        let since: Lsn = answer(&mut self.source, &MoveWork::Hold { relocation, timeout_ms })?;
-        self.changes().drain()?;
-        self.at_source(&MoveWork::AddToStream { relocation, name })?;
+        let since: Lsn =
+            answer(&mut self.target.source, &MoveWork::Hold { relocation, timeout_ms })?;
+        self.target.changes().drain()?;
+        self.target.at_source(&MoveWork::AddToStream { relocation, name })?;
         // This comes last because the source's rollback does not undo it, and a retry needs the copies.
-        self.at_destination(&MoveWork::Adopt { relocation, since })?;
-        self.source.ask("COMMIT").map(drop)
+        self.target.at_destination(&MoveWork::Adopt { relocation, since })?;
+        self.target.source.ask("COMMIT").map(drop)
     }
 
-    /// Runs the cutover, unless a promotion has taken the partition from the source. Users wait from the first lock to
-    /// the end of this transaction, so as much as possible is done before it.
+    /// Runs the cutover, unless it is no longer wanted in this form. Users wait from the first lock to the end of this
+    /// transaction, so as much as possible is done before it.
     fn cut_over(&mut self, timeout_ms: u32) -> Result<(), Report> {
         let relocation = self.relocation;
+        let replicas = self.replicas.follow(&mut self.target, self.report_progress)?;
         let timer = in_transaction(|| {
             lock_ddl()?;
             // A promotion may have held the DDL lock until now.
@@ -303,19 +249,26 @@ impl<'a> Driver<'a> {
                 return Ok(None);
             }
             let others = all_others()?;
+            if !self.replicas.are_still_chosen()? {
+                return Ok(None);
+            }
             hold_off_failover()?;
             let everywhere = |command: MoveCommand| {
                 let for_others = NodeCommand::Move(command.clone());
                 peers::send_several_while(&others, &[&for_others], || cutover::apply(&command))
             };
             everywhere(MoveCommand::GetReady(relocation))?;
-            self.changes().catch_up(FEW_CHANGES)?;
+            self.catch_up(FEW_CHANGES)?;
             let mut timer = CutoverTimer::begin();
             lock_partition(relocation, timeout_ms)?;
             timer.end_phase("locks");
-            self.changes().drain()?;
+            self.changes().try_for_each(SlotChanges::drain)?;
             timer.end_phase("last changes");
-            everywhere(MoveCommand::Switch(relocation))?;
+            self.replicas.check_in_sync()?;
+            everywhere(match replicas {
+                Some(replicas) => MoveCommand::SwitchWithReplicas { relocation, replicas },
+                None => MoveCommand::Switch(relocation),
+            })?;
             timer.end_phase("tables");
             Ok(Some(timer))
         })?;
@@ -329,43 +282,6 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// The changes in the source's slot, which the destination fetches and applies.
-struct SlotChanges<'a> {
-    destination: &'a mut AutonomousConnection,
-    relocation: Relocation,
-    /// Whether writers are blocked.
-    is_last: bool,
-}
-
-impl SlotChanges<'_> {
-    /// Applies all remaining changes. Writers must be blocked.
-    fn drain(mut self) -> Result<(), Report> {
-        self.is_last = true;
-        let goal = CatchUpGoal::Drained(MOVE_FINAL_CATCH_UP_TIMEOUT);
-        if self.catch_up(goal)? {
-            return Ok(());
-        }
-        let code = PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE;
-        Err(Report::new(code, "the last changes were not applied in time").hint(
-            "The job tries again by itself. If this repeats, reduce the writes to the partition.",
-        ))
-    }
-}
-
-impl ChangeSource for SlotChanges<'_> {
-    fn apply_round(&mut self) -> Result<CaughtUp, Report> {
-        let work = MoveWork::CatchUp { relocation: self.relocation, is_last: self.is_last };
-        answer(self.destination, &work)
-    }
-
-    fn between_rounds(&mut self, last: &CaughtUp) -> Result<(), Report> {
-        if last.changes == 0 {
-            wait::pause(WaitEvent::Transfer, MOVE_CATCH_UP_INTERVAL);
-        }
-        Ok(())
-    }
-}
-
 /// Makes the cutover an intent in the metadata log, without a change of its own, so that a failover waits for it.
 /// A failover of this node could otherwise overrule a committed cutover, whose dropped tables would stay dropped.
 fn hold_off_failover() -> Result<(), Report> {
@@ -375,15 +291,6 @@ fn hold_off_failover() -> Result<(), Report> {
     schema_change::note_other_work();
     let nothing = NodeCommand::Provide { objects: Vec::new(), is_decided: false };
     schema_change::send_to_all_while(&nothing, || Ok(()))
-}
-
-/// The node that has the partition now. Needs a transaction.
-fn node_of(relocation: &Relocation) -> Result<NodeId, Report> {
-    forget_registry();
-    let registry = registry()?;
-    let placement = registry.placement(relocation.group).unwrap_or_default();
-    let at = placement.get(usize::from(relocation.partition.0)).copied();
-    at.ok_or_else(|| group_is_gone(relocation.group))
 }
 
 fn has_left_source(relocation: &Relocation) -> Result<bool, Report> {
@@ -407,15 +314,6 @@ fn all_others() -> Result<Vec<NodeId>, Report> {
     let (me, registry) = (my_identity()?.node_id, registry()?);
     let with_schema = registry.members().iter().filter(|it| it.is_active || it.is_down);
     Ok(with_schema.map(|it| it.id).filter(|id| *id != me).collect())
-}
-
-fn open(member: &Member) -> Result<AutonomousConnection, Report> {
-    let mut connection =
-        in_transaction(|| AutonomousConnection::to_member(member, None)?.if_recognised(member))?;
-    // The connection check ends the work of a driver that has died.
-    connection
-        .ask("SET client_connection_check_interval = '1s'; SET shardman.global_snapshot = off")?;
-    Ok(connection)
 }
 
 /// Runs a command on all nodes in one distributed transaction, under the DDL lock.
@@ -470,16 +368,4 @@ fn phase_of(step: Step) -> &'static str {
         Step::CleanUp => "cleaning up",
         Step::Finish => "finished",
     }
-}
-
-/// Runs a step of a move on the node of `session`.
-pub fn run_work(session: &mut AutonomousConnection, work: &MoveWork) -> Result<(), Report> {
-    session.call("move_work", &[&to_json(work)?]).map(drop)
-}
-
-fn answer<T: DeserializeOwned>(
-    session: &mut AutonomousConnection,
-    work: &MoveWork,
-) -> Result<T, Report> {
-    session.call("move_work", &[&to_json(work)?])?.json()
 }

@@ -20,15 +20,10 @@ pub type Place = (TableId, PartitionNumber);
 
 /// The partitions of which a row in `shardman.move`, a copy, a publication, a slot or a replica identity is left here.
 pub fn left_over(jobs: &Jobs) -> Result<Vec<Place>, Report> {
-    let names = queries::look_up_pinned::<Vec<String>>(
-        "SELECT ARRAY(SELECT concat($1, group_id, '_', pnum) FROM shardman.move
-                      UNION SELECT pubname::text FROM pg_publication
-                      UNION SELECT slot_name::text FROM pg_replication_slots
-                            WHERE database = current_database())",
-        &[Relocation::PREFIX.into()],
-    )?;
-    let mut places: BTreeSet<_> =
-        names.iter().flatten().filter_map(|name| Relocation::place_of(name)).collect();
+    let sql = "SELECT concat($1, group_id, '_', pnum) FROM shardman.move";
+    let registered = query::select::<String>(sql, &[Relocation::PREFIX.into()])?;
+    let names = registered.into_iter().chain(source::names()?);
+    let mut places: BTreeSet<_> = names.filter_map(|name| Relocation::place_of(&name)).collect();
     // A publication that is not ours may rely on the replica identity.
     let copies = queries::look_up_pinned::<Vec<String>>(
         "SELECT ARRAY(SELECT relname::text FROM pg_class WHERE relkind = ANY ('{r,p}')

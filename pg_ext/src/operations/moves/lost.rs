@@ -103,7 +103,15 @@ fn lost_partitions(group: TableId) -> Result<Vec<Relocation>, Report> {
         let Some((destination, count)) = least else { break };
         *count += 1;
         let (partition, destination) = (PartitionNumber(number), *destination);
-        lost.push(Relocation { job: 0, group, partition, source, destination, stays: false });
+        lost.push(Relocation {
+            job: 0,
+            group,
+            partition,
+            source,
+            destination,
+            stays: false,
+            follows: None,
+        });
     }
     Ok(lost)
 }

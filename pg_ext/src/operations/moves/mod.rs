@@ -1,7 +1,8 @@
 //! Moving partitions between nodes while they are in use.
 //!
-//! The driver (`driver`) observes the source and the destination, has them take the next step (`work`), and finally
-//! runs the cutover (`cutover`), one distributed transaction over all nodes.
+//! The driver (`driver`) observes the source and the destination, has them take the next step (`target`, `work`), does
+//! the same for the partition's future replicas (`replica_targets`), and finally runs the cutover (`cutover`), one
+//! distributed transaction over all nodes.
 
 mod blockers;
 mod catch_up;
@@ -14,14 +15,17 @@ pub mod leftovers;
 mod lost;
 mod pins;
 mod rebalance_goal;
+mod replica_targets;
 mod source;
 mod sql;
+mod target;
 mod work;
 
 pub use cutover::{apply, apply_promotion};
-pub use driver::{Driver, abandon, lock_partition, run_work};
+pub use driver::{Driver, abandon, lock_partition};
 pub use lost::recreate_partition;
 pub use pins::{forget_pins_to, pins_for_newcomer, record_pin, restore_pin};
 pub use rebalance_goal::plan_moves;
 pub use sql::{drain, rebalance_all};
+pub use target::run_work;
 pub use work::is_mover;

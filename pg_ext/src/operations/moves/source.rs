@@ -173,14 +173,24 @@ fn forward(slot: &str, applied: &str) -> Result<Lsn, Report> {
     Ok(end)
 }
 
-/// Removes publication and slot, and the replica identity of the leaves that are
-/// still here.
+/// The names of the publications and slots that moves have on this node.
+pub fn names() -> Result<Vec<String>, Report> {
+    query::select(
+        "SELECT pubname::text FROM pg_publication WHERE starts_with(pubname, $1)
+         UNION SELECT slot_name::text FROM pg_replication_slots
+               WHERE starts_with(slot_name, $1) AND database = current_database()",
+        &[Relocation::PREFIX.into()],
+    )
+}
+
+/// Removes the publications and slots of a partition, and the replica identity of its leaves that are still here.
 pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    let name = Relocation::name_of(place);
     lock_leftovers();
-    drop_slot(&name)?;
-    drop_publication(&name)?;
+    for name in names()?.iter().filter(|name| Relocation::place_of(name) == Some(place)) {
+        drop_slot(name)?;
+        drop_publication(name)?;
+    }
     for leaf in leaves_of(group, partition)? {
         // The streams of replicas need the same replica identity.
         let is_free = find_by_name(LEAF_SCHEMA, &leaf.name).is_some()

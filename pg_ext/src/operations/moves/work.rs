@@ -11,6 +11,7 @@ use pgrx::prelude::*;
 use super::{blockers, catch_up, copy, destination, source};
 use crate::catalog::own_work::OwnWork;
 use crate::ha::replicas;
+use crate::transfer::flush_wal;
 
 thread_local! {
     static IS_MOVER: Cell<bool> = const { Cell::new(false) };
@@ -70,6 +71,10 @@ fn run(work: &str) -> Result<String, Report> {
         MoveWork::Decisions => to_json(&replicas::decisions()?),
         MoveWork::Complete { relocation, decisions } => {
             nothing(replicas::complete(&relocation, &decisions))
+        }
+        MoveWork::ExpectReplicas { relocation, nodes } => {
+            replicas::expect(&relocation, &nodes)?;
+            to_json(&flush_wal())
         }
         MoveWork::WaitForHolders { holders } => nothing(replicas::wait_for_replica_nodes(&holders)),
         MoveWork::Note { relocation, phase } => {

@@ -16,6 +16,7 @@ mod leftovers;
 mod long_paths;
 pub mod lost_disk;
 mod missed_statements;
+mod moved_replicas;
 mod newcomers;
 mod old_servers;
 mod pins;
