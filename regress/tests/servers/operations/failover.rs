@@ -77,7 +77,7 @@ fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Resul
 }
 
 /// Makes the stopped server that had a node's place its standby.
-fn replace(cluster: &TestCluster, id: &str, port: u16, directory: &Path) -> anyhow::Result<()> {
+pub fn replace(cluster: &TestCluster, id: &str, port: u16, directory: &Path) -> anyhow::Result<()> {
     let address = format!("host=127.0.0.1 port={port}");
     let directory = directory.display().to_string();
     let connstr = cluster.superuser_connstr(2);

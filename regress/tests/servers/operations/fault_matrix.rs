@@ -1,13 +1,9 @@
-//! Each fault at each step of a distributed commit and of a failover, and random faults under load.
-
-use std::time::{Duration, Instant};
+//! Each fault at each step of a distributed commit and of a failover.
 
 use anyhow::ensure;
-use regress::random::Prng;
 use regress::{Failpoint, Session, TestCluster, eventually, is_refusal, keys_on_node};
 
-use super::bank::{BOUND, amid_transfers, bank};
-use super::lost_disk::{are_equal, have_replicas};
+use super::bank::BOUND;
 use super::promotion::{T, cluster_of, ensure_changed, until_failed_over};
 use crate::waiting::until;
 
@@ -17,13 +13,13 @@ const CRASH: Fault = ("kill", "start");
 const FREEZE: Fault = ("pause", "resume");
 
 /// Waits until all nodes are active and nothing is prepared, and returns a superuser's session with each.
-fn all_is_well(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
+pub fn all_is_well(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
     eventually("all nodes serve, and nothing is prepared", BOUND, || {
         let nodes = (1..=cluster.count()?).map(|node| cluster.superuser(node));
         let admins = nodes.collect::<anyhow::Result<Vec<_>>>()?;
         for admin in &admins {
             let left = admin.rows(
-                "SELECT gid FROM pg_prepared_xacts UNION ALL SELECT name FROM shardman.nodes WHERE state <> 'active'",
+                "SELECT gid FROM pg_prepared_xacts UNION ALL SELECT name FROM shardman.nodes WHERE state NOT IN ('active', 'witness')",
             )?;
             ensure!(left.is_empty(), "{left:?}");
         }
@@ -120,63 +116,5 @@ fn a_failover_ends_after_each_fault_at_each_step() -> anyhow::Result<()> {
                 .map_err(|error| error.context(format!("{victim:?} at {step}")))?;
         }
     }
-    Ok(())
-}
-
-/// `FAULT_MINUTES` and `FAULT_SEED` give longer and other runs.
-#[test]
-#[ignore = "takes five minutes"]
-fn five_nodes_keep_all_transfers_under_random_faults() -> anyhow::Result<()> {
-    let number =
-        |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
-    let end = Instant::now() + Duration::from_secs(60 * number("FAULT_MINUTES", 4)?);
-    let mut random = Prng::new(number("FAULT_SEED", 1)?);
-    let cluster = TestCluster::with_proxies(5)?;
-    bank(&cluster)?.run(
-        "CREATE TABLE person (id int PRIMARY KEY, name text UNIQUE) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
-         INSERT INTO person SELECT i, i FROM generate_series(1, 30) AS i",
-    )?;
-    cluster
-        .superuser(1)?
-        .run("SELECT shardman.set_replevel('account', 2), shardman.set_replevel('done', 1)")?;
-    let through: Vec<_> = (1..=5).map(|node| cluster.connstr(node)).collect();
-    for round in (0..).take_while(|_| Instant::now() < end) {
-        let admins = all_is_well(&cluster)?;
-        have_replicas(&admins.iter().collect::<Vec<_>>())?;
-        // The check after the round keeps a session with the first node of the list.
-        let mut nodes: Vec<u16> = (1..=5).collect();
-        nodes.rotate_left(random.below(5));
-        let (work, fault, victims) = (random.below(3), random.below(3), 1 + random.below(2));
-        let length = Duration::from_millis(random.below(9000) as u64);
-        let victims =
-            [nodes[1 + random.below(2)], nodes[3 + random.below(2)]].into_iter().take(victims);
-        let victims: Vec<_> = victims.collect();
-        println!("round {round}: work {work}, fault {fault} of nodes {victims:?} for {length:?}");
-        let through: Vec<_> =
-            nodes.iter().map(|node| through[usize::from(node - 1)].clone()).collect();
-        amid_transfers(&through, || {
-            let admin = &admins[usize::from(nodes[0] - 1)];
-            match work {
-                0 => admin.run("SELECT shardman.rebalance()")?,
-                1 => admin.run(&format!(
-                    "SET lock_timeout = 0; ALTER TABLE person ADD c{round} int DEFAULT 1"
-                ))?,
-                _ => {}
-            }
-            let Some((begin, end)) = [CRASH, FREEZE].get(fault) else {
-                let _cut = cluster.cut_off(victims[0]);
-                std::thread::sleep(length);
-                return Ok(());
-            };
-            victims.iter().try_for_each(|node| cluster.on_node(begin, *node).map(drop))?;
-            std::thread::sleep(length);
-            victims.iter().try_for_each(|node| cluster.on_node(end, *node).map(drop))
-        })?;
-    }
-    let admins = all_is_well(&cluster)?;
-    until(&admins[0], "count(*) = 0 FROM shardman.cmd_log WHERE ended IS NULL")?;
-    have_replicas(&admins.iter().collect::<Vec<_>>())?;
-    are_equal(&admins.iter().collect::<Vec<_>>())?;
-    ensure!(admins[0].rows("SELECT * FROM shardman.verify()")?.is_empty());
     Ok(())
 }

@@ -21,6 +21,7 @@ mod newcomers;
 mod old_servers;
 mod pins;
 pub mod promotion;
+mod random_faults;
 mod ranged_replicas;
 mod removed_coordinators;
 mod replicas;
