@@ -242,6 +242,10 @@ pub trait ClusterMap: Sync {
         Ok(())
     }
 
+    /// Keeps replicas of a node's partitions from being promoted until the transaction has ended. May wait for a
+    /// promotion, and raise as a lock request does.
+    fn hold_off_promotion(&self, _node: NodeId) {}
+
     /// Asks recovery to finish a participant that is still prepared although the local transaction has committed.
     /// Returns whether that happened before the deadline. Called in COMMIT: must not raise.
     fn leave_to_recovery(&self, _deadline: Instant) -> bool {

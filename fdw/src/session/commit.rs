@@ -17,6 +17,7 @@ use pg::strings::quote_literal;
 use pg::{Error, Report, SqlState, emit, transaction};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
+use super::Target;
 use super::exchange::{collect, collect_until};
 use super::late_cancel::{LateCancel, hold_off_cancel};
 use super::properties::{OutputStyle, user_still_exists};
@@ -100,10 +101,14 @@ fn is_lost_reader(session: &Session) -> bool {
     session.has_only_read() && session.connection.lost().is_some()
 }
 
-/// Fails if a node has released this transaction's locks: its session was ended, or a request has failed whose rows
-/// were no longer wanted.
+/// Fails if this transaction's locks on a node are gone: its session was ended, a request has failed whose rows were no
+/// longer wanted, or the node may have failed over. The connection of a frozen node shows nothing of that.
 fn check_still_locks(slot: &Rc<Slot>) -> Result<(), Error> {
+    if let (Target::Node(node), Some(map)) = (slot.target, cluster_map::map()) {
+        map.hold_off_promotion(node);
+    }
     let mut session = slot.lease()?;
+    session.give_up_after_outage();
     session.connection.check_alive();
     session.check_usable()?;
     if session.connection.is_busy() || session.connection.abort_reason().is_some() {

@@ -13,7 +13,7 @@ use postgres_protocol::message::frontend;
 use super::statement_snapshot::RemoteSnapshots;
 use super::statements::{Lookup, Statement, StatementCache};
 use super::waiting::Waiting;
-use crate::transport::{Connection, Reply, Ticket};
+use crate::transport::{Connection, Outage, Reply, Ticket};
 
 /// The target size in bytes of the chunks of all portals of a session together.
 const ALL_CHUNKS: usize = 4 * 1024 * 1024;
@@ -96,6 +96,8 @@ pub struct Session {
     /// Something ran in the remote transaction whose end matters although it
     /// did not write: row locks, or SQL that is not of the scans' making.
     pub holds: bool,
+    /// The number of the node's latest outage when the remote transaction began.
+    outage: u32,
     /// How far the commit of the remote transaction has come.
     pub ending: Ending,
     /// The properties (see `opening_statement`) that are in force in the remote session. A failed transaction resets
@@ -147,6 +149,7 @@ impl Session {
             wrote: false,
             users: Vec::new(),
             holds: false,
+            outage: 0,
             ending: Ending::None,
             forwarded: None,
             handshake: None,
@@ -225,7 +228,7 @@ impl Session {
             self.begin()?;
         }
         if self.depth == 0 {
-            self.connection.begin_use();
+            self.begin_use();
             self.begin()?;
             self.depth = 1;
             self.transaction += 1;
@@ -240,6 +243,22 @@ impl Session {
             self.savepoints.push((depth, ticket));
         }
         Ok(())
+    }
+
+    fn begin_use(&mut self) {
+        self.connection.begin_use();
+        self.outage = self.latest_outage();
+    }
+
+    fn latest_outage(&self) -> u32 {
+        self.node.map_or(0, |node| Outage::of(node).number)
+    }
+
+    /// Gives the connection up if its node was marked down, or began to fail over, during the remote transaction.
+    pub fn give_up_after_outage(&mut self) {
+        if self.latest_outage() != self.outage {
+            self.connection.give_up("the node was marked down during the transaction");
+        }
     }
 
     fn begin(&mut self) -> Result<(), Error> {
@@ -258,7 +277,7 @@ impl Session {
         if self.depth != 0 {
             return Err(Report::internal("a remote transaction is already open").into());
         }
-        self.connection.begin_use();
+        self.begin_use();
         // An error may have left queued commands unsent.
         self.sync_queued();
         self.forward_properties(properties)

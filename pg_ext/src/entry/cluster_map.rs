@@ -265,6 +265,10 @@ impl ClusterMap for Catalogs {
         snapshot::check_access(node, others).map_err(Report::into_local)
     }
 
+    fn hold_off_promotion(&self, node: NodeId) {
+        recovery::hold_off_promotion(node);
+    }
+
     fn leave_to_recovery(&self, deadline: Instant) -> bool {
         let sooner = match replicas::are_received() && serving::all_have(LogVersion(3)) {
             true => SECOND_PHASE_TIMEOUT - LOST_NODE_COMMIT_TIMEOUT,

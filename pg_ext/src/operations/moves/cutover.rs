@@ -26,6 +26,7 @@ use crate::partitions::lookup::{Leaf, leaves, lock_all, owner_of, role_name, wit
 use crate::partitions::row_triggers::RowTriggers;
 use crate::schema_change;
 use crate::transfer::{Bound, set_schema};
+use crate::txn::recovery;
 
 /// Carries out a command. The DDL lock of this node is held.
 pub fn apply(command: &MoveCommand) -> Result<(), Report> {
@@ -57,6 +58,7 @@ pub fn apply_promotion(relocation: &Relocation) -> Result<(), Report> {
     let _own_work = OwnWork::begin();
     let _acting = ActingAs::owner_of_the_catalogs();
     cut_over(relocation, REPLICA_SCHEMA, None, my_identity()?.node_id)?;
+    recovery::wait_for_lockers(relocation.source);
     // Dropping a temporary view of another session would forbid PREPARE TRANSACTION.
     // SAFETY: the backend's own flags. Jobs and node sessions have no temporary tables whose buffers would need it.
     unsafe { pg_sys::MyXactFlags &= !(pg_sys::XACT_FLAGS_ACCESSEDTEMPNAMESPACE as i32) };

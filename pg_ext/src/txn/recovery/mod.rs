@@ -7,6 +7,7 @@ mod abandoned;
 mod background;
 mod decision;
 mod local;
+mod lockers;
 mod nodes;
 mod protocols;
 mod server;
@@ -17,6 +18,7 @@ use crate::node::{incarnation, outages};
 
 pub use decision::{record_commit, record_part};
 pub use local::prepared_here;
+pub use lockers::{hold_off_promotion, wait_for_lockers};
 pub use protocols::{decided_elsewhere, forget_overruled_decisions, record_outcome};
 pub use unblocker::{Unblocker, evict_blockers, mark_finishing};
 

@@ -15,6 +15,7 @@ mod interrupted_jobs;
 mod leftovers;
 mod long_paths;
 pub mod lost_disk;
+mod lost_locks;
 mod missed_statements;
 mod moved_replicas;
 mod newcomers;
