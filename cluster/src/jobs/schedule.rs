@@ -1,7 +1,7 @@
 //! Scheduling of automatic jobs.
 
 use super::{Job, JobKind, JobStatus, Jobs};
-use crate::{PartitionNumber, TableId};
+use crate::{NodeId, PartitionNumber, TableId};
 
 /// Replicas that are made at the same time.
 const REPLICAS_AT_ONCE: usize = 2;
@@ -27,34 +27,43 @@ pub fn room_for_replicas(jobs: &Jobs) -> usize {
     REPLICAS_AT_ONCE.saturating_sub(jobs.all().filter(makes_one).count())
 }
 
-/// Whether a replica of a partition that is missing may be made `now`.
-pub fn may_make_replica(jobs: &Jobs, group: TableId, partition: PartitionNumber, now: i64) -> bool {
-    let is_about_it = |job: &&Job| match &job.kind {
-        JobKind::CreateReplica { group: of, partition: at, .. }
-        | JobKind::MovePartition { group: of, partition: at, .. } => {
-            (*of, *at) == (group, partition)
+/// Whether a missing replica may be made `now`: no job works on its partition, and the same replica has not just failed.
+/// `nodes` are its source and its destination.
+pub fn may_make_replica(
+    jobs: &Jobs,
+    place: (TableId, PartitionNumber),
+    nodes: [NodeId; 2],
+    now: i64,
+) -> bool {
+    jobs.all().all(|job| match job.kind {
+        JobKind::CreateReplica { group, partition, source, destination, .. }
+            if (group, partition) == place =>
+        {
+            let has_failed = job.status == JobStatus::Failed && [source, destination] == nodes;
+            let is_recent = job.ended_at.is_none_or(|at| at + REPLICA_RETRY_MICROS >= now);
+            job.status.is_over() && !(has_failed && is_recent)
         }
-        _ => false,
-    };
-    jobs.all().filter(is_about_it).all(|job| match job.status {
-        JobStatus::Failed => job.ended_at.is_some_and(|at| at + REPLICA_RETRY_MICROS < now),
-        status => status.is_over(),
+        JobKind::MovePartition { group, partition, .. } if (group, partition) == place => {
+            job.status.is_over()
+        }
+        _ => true,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::NodeId;
     use crate::jobs::{JobCommand, JobId};
 
     #[test]
     fn a_replica_is_made_once_at_a_time_and_after_a_failure_not_at_once() {
         let (group, partition) = (TableId(1), PartitionNumber(0));
         let mut jobs = Jobs::default();
-        let is_due = |jobs: &Jobs, now| may_make_replica(jobs, group, partition, now);
-        assert!(is_due(&jobs, 0) && room_for_replicas(&jobs) == REPLICAS_AT_ONCE);
         let (source, destination, home) = (NodeId(1), NodeId(2), NodeId(1));
+        let is_due = |jobs: &Jobs, now| {
+            may_make_replica(jobs, (group, partition), [source, destination], now)
+        };
+        assert!(is_due(&jobs, 0) && room_for_replicas(&jobs) == REPLICAS_AT_ONCE);
         let part_name = "shard_1_t_0".to_owned();
         let kind = JobKind::CreateReplica {
             part_name,
@@ -73,13 +82,18 @@ mod tests {
             jobs.apply_as_usual(command).expect("accepted");
             assert!(!is_due(&jobs, i64::MAX) && room_for_replicas(&jobs) == REPLICAS_AT_ONCE - 1);
         }
-        assert!(may_make_replica(&jobs, group, PartitionNumber(1), 0), "another partition");
+        assert!(
+            may_make_replica(&jobs, (group, PartitionNumber(1)), [source, destination], 0),
+            "another partition"
+        );
         let message = "no".to_owned();
         jobs.apply_as_usual(JobCommand::Fail { job, attempt: 1, message }).expect("accepted");
         let left_out = String::new();
         let finish = JobCommand::Finish { job, attempt: 1, left_out, at: 10 };
         jobs.apply_as_usual(finish).expect("accepted");
         assert!(!is_due(&jobs, 11) && is_due(&jobs, 11 + REPLICA_RETRY_MICROS));
+        let promoted = [NodeId(3), destination];
+        assert!(may_make_replica(&jobs, (group, partition), promoted, 11), "another source");
     }
 
     #[test]

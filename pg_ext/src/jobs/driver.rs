@@ -178,6 +178,11 @@ impl JobDriver {
         self.save_with_message(to_json(state)?, String::new())
     }
 
+    /// Forgets the saved state, and keeps the message.
+    pub fn forget_state(&mut self) -> Result<(), Report> {
+        self.save_with_message(String::new(), self.job.message.clone())
+    }
+
     fn save_with_message(&mut self, state: String, message: String) -> Result<(), Report> {
         let Job { id: job, attempt, .. } = self.job;
         self.propose(JobCommand::Save { job, attempt, state, message })

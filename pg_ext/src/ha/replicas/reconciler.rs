@@ -79,7 +79,9 @@ impl Reconciler {
         }
         self.is_busy = !due.missing.is_empty();
         let jobs = metadata.jobs();
-        let may = |(it, _): &(Place, _)| may_make_replica(jobs, it.group, it.partition, now());
+        let may = |(it, _): &(Place, _)| {
+            may_make_replica(jobs, (it.group, it.partition), [it.source, it.destination], now())
+        };
         let room = room_for_replicas(jobs);
         for (place, part_name) in due.missing.into_iter().filter(may).take(room) {
             let Place { group, partition, source, destination } = place;

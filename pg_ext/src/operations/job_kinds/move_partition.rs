@@ -3,8 +3,8 @@
 use cluster::jobs::JobKind;
 use cluster::rebalance::Relocation;
 use cluster::{NodeId, PartitionNumber, TableId};
-use pg::Report;
 use pg::transaction::in_transaction;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use crate::catalog::registry;
@@ -53,6 +53,24 @@ impl MovePartition {
         })
     }
 
+    /// Whether the cutover has been committed, wherever a failover has put the partition since. Only the cutover ends the
+    /// registration of a running move, so the job saves that it has registered, and the placement's version then.
+    fn has_cut_over(&self, driving: &mut JobDriver) -> Result<bool, Report> {
+        let Relocation { job, group, partition, .. } = self.relocation(driving);
+        let found = in_transaction(|| {
+            query::select::<(i64, bool)>(
+                "SELECT version, EXISTS (SELECT FROM shardman.move WHERE job_id = $3)
+                 FROM shardman.placement WHERE group_id = $1 AND pnum = $2",
+                &[(group.0 as i64).into(), i32::from(partition.0).into(), job.into()],
+            )
+        })?;
+        match (driving.state::<Option<i64>>()?, &found[..]) {
+            (None, [(version, true)]) => driving.save(version).map(|()| false),
+            (Some(registered), [(version, false)]) => Ok(*version > registered),
+            _ => Ok(false),
+        }
+    }
+
     fn is_group_gone(&self) -> Result<bool, Report> {
         in_transaction(|| {
             // Another node may have committed the change before this one.
@@ -80,6 +98,10 @@ impl Kind for MovePartition {
             }
         }
         let relocation = self.relocation(driving);
+        if !self.stays && self.has_cut_over(driving)? {
+            abandon(relocation, &driving.active_nodes())?;
+            return Ok(Next::Finished(String::new()));
+        }
         match self.promoted_on(driving)? {
             Some(at) if at == self.destination => abandon(relocation, &driving.active_nodes())?,
             Some(at) => return Err(promoted_elsewhere(at)),
@@ -99,15 +121,11 @@ impl Kind for MovePartition {
     }
 
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
-        let relocation = self.relocation(driving);
-        let has_lost_node = self.check_nodes(driving).is_err();
-        if self.stays || has_lost_node || self.promoted_on(driving)?.is_some() {
-            // One of the nodes may be gone for good.
-            abandon(relocation, &driving.active_nodes())?;
-            return Ok(Next::Finished(String::new()));
+        // A job that is resumed registers again.
+        if driving.state::<Option<i64>>()?.is_some() {
+            driving.forget_state()?;
         }
-        // No progress is reported, so that the job's message keeps the reason of the failure.
-        Driver::begin(relocation, &mut |_| Ok(()))?.give_up()?;
+        abandon(self.relocation(driving), &driving.active_nodes())?;
         Ok(Next::Finished(String::new()))
     }
 }

@@ -19,6 +19,7 @@ use super::target::{
     ReportProgress, SlotChanges, Target, answer, node_of, open, open_stream, run_work,
 };
 use crate::catalog::{registry, replica_levels};
+use crate::ha::replicas::may_have_replicas;
 use crate::node::identity::my_identity;
 use crate::rpc::peers;
 use crate::rpc::query::RemoteQuery;
@@ -77,8 +78,8 @@ impl<'a> Driver<'a> {
         loop {
             let observed = self.target.observe()?;
             let step = next_step(&observed);
-            if last.replace(step) != Some(step) && observed.is_registered && step != Step::Register
-            {
+            let previous = last.replace(step);
+            if previous != Some(step) && observed.is_registered && step != Step::Register {
                 self.note_phase(phase_of(step))?;
             }
             pg::failpoint::reach(format_args!("move-{step:?}"));
@@ -86,18 +87,21 @@ impl<'a> Driver<'a> {
                 continue;
             }
             match step {
-                // A schema change may have ended an earlier attempt, and the replica may no longer be wanted.
-                Step::Register if self.relocation.stays => {
-                    self.clean_up()?;
+                // The caller finds out what has ended the registration.
+                Step::Register if previous.is_some() => return Ok(false),
+                Step::Register => {
+                    // A schema change may have ended an earlier attempt.
+                    if self.relocation.stays {
+                        self.target.clean_up()?;
+                    }
                     self.register()?;
                     return Ok(false);
                 }
-                Step::Register => self.register()?,
                 Step::CatchUp => {
                     self.build_replicas()?;
                     self.catch_up_and_cut_over()?;
                 }
-                Step::CleanUp => self.clean_up()?,
+                Step::CleanUp => self.target.clean_up()?,
                 // A promotion on the destination has done the move's work, but left its row.
                 Step::Finish if observed.is_registered => {
                     everywhere(MoveCommand::Forget(self.relocation))?;
@@ -105,17 +109,6 @@ impl<'a> Driver<'a> {
                 _ => return Ok(true),
             }
         }
-    }
-
-    /// Undoes what was done, unless the partition is there already.
-    pub fn give_up(&mut self) -> Result<(), Report> {
-        self.clean_up()?;
-        everywhere(MoveCommand::Forget(self.relocation))
-    }
-
-    fn clean_up(&mut self) -> Result<(), Report> {
-        self.target.clean_up()?;
-        self.replicas.clean_up()
     }
 
     fn note_phase(&mut self, phase: &str) -> Result<(), Report> {
@@ -332,9 +325,15 @@ fn everywhere(mut command: MoveCommand) -> Result<(), Report> {
     })
 }
 
-/// Undoes a move or replica build on those of its two nodes that are `active`. The others clean up when they return.
+/// Removes what a move or replica build has left on the nodes that are `active`. The others clean up when they return.
 pub fn abandon(relocation: Relocation, active: &[NodeId]) -> Result<(), Report> {
-    for node in [relocation.source, relocation.destination] {
+    let mut nodes = vec![relocation.source, relocation.destination];
+    // Any node may have a copy for a replica.
+    if !relocation.stays && in_transaction(|| may_have_replicas(relocation.group))? {
+        let others: Vec<_> = active.iter().copied().filter(|it| !nodes.contains(it)).collect();
+        nodes.extend(others);
+    }
+    for node in nodes {
         let member = in_transaction(|| Ok(registry()?.member(node).cloned()))?;
         if let Some(member) = member.filter(|member| active.contains(&member.id)) {
             run_work(&mut open(&member)?, &MoveWork::CleanUp(relocation))?;

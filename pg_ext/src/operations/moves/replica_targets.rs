@@ -126,10 +126,4 @@ impl ReplicaTargets {
         let in_sync = metadata.in_sync_replica_nodes(self.relocation.destination);
         Ok(self.nodes().into_iter().find(|node| is_protected && !in_sync.contains(node)))
     }
-
-    /// Drops what is left of the copies. Those of an earlier driver are left to the nodes' own sweep.
-    pub fn clean_up(&mut self) -> Result<(), Report> {
-        let work = MoveWork::CleanUp(self.relocation);
-        self.targets.iter_mut().try_for_each(|target| target.at_destination(&work))
-    }
 }

@@ -147,7 +147,7 @@ fn an_empty_node_may_be_lost_right_after_a_partition_has_moved_there() -> anyhow
     let stage = Stage::with(1, 1)?;
     let source = stage.owner()?;
     let (node, client) = (source % 3 + 1, stage.cluster.session(source)?);
-    let (_, _driver) = stage.cut_over_to(node)?;
+    let (job, driver) = stage.cut_over_to(node)?;
     ensure!(stage.in_sync()?.len() == 1, "the cutover has not waited for the replica node");
     client.run(&add_one("true"))?;
     let _lost = LostDisk::of(&stage.cluster, node)?;
@@ -155,7 +155,11 @@ fn an_empty_node_may_be_lost_right_after_a_partition_has_moved_there() -> anyhow
         sums(&stage.cluster.session(source)?).map(Some)
     })?;
     ensure!(found == "30 30 30", "{found}");
-    Ok(())
+    // Neither the job's end nor the next replica needs the lost node.
+    driver.resume();
+    let admin = stage.cluster.superuser(source)?;
+    until(&admin, &format!("status = 'success' FROM shardman.cmd_log WHERE id = {job}"))?;
+    until(&admin, "count(*) = 3 FROM shardman.replicas WHERE in_sync")
 }
 
 #[test]
@@ -206,8 +210,8 @@ fn a_canceled_move_keeps_the_replica_and_leaves_no_copy() -> anyhow::Result<()> 
     admin.run(&format!("SELECT shardman.cancel_cmd({job})"))?;
     reader.run("COMMIT")?;
     ensure!(jobs::ended(&stage.cluster, job)?.0 == "canceled");
-    until(admin, &format!("count(*) = 0 {slots}"))?;
-    until(admin, "count(*) = 0 FROM shardman.leftovers()")?;
+    ensure!(admin.integer(&format!("SELECT count(*) {slots}"))? == 0);
+    ensure!(admin.rows("SELECT * FROM shardman.leftovers()")?.is_empty());
     stage.settle()?;
     ensure!(stage.in_sync()? == before);
     Ok(())

@@ -129,7 +129,11 @@ fn fail_over_and_back(cluster: &TestCluster, standby: &Server) -> anyhow::Result
     replace(cluster, &id, cluster.port(WITH_STANDBY), &directory)?;
     cluster.superuser(2)?.run(&format!("SELECT shardman.switch_over({id})"))?;
     stop(&standby.directory)?;
-    replace(cluster, &id, cluster.port(PLACE_OF_STANDBY), &standby.directory)
+    replace(cluster, &id, cluster.port(PLACE_OF_STANDBY), &standby.directory)?;
+    // The command has kept the former contents.
+    [&directory, &standby.directory]
+        .iter()
+        .try_for_each(|it| Ok(std::fs::remove_dir_all(it.with_extension("old"))?))
 }
 
 /// Has persons take each other's unique names until it is told to stop, whatever fails.
