@@ -4,10 +4,11 @@
 
 use super::outcome::{RECORDS_OUTCOMES, step_of};
 use super::server::Log;
-use crate::metadata::{Metadata, ReplicaCommand};
+use crate::ddl_log::DdlCommand;
+use crate::metadata::{Metadata, MetadataCommand, ReplicaCommand};
 use crate::sharding::{FailoverPlan, Place, Replicated, Survey, plan_failover};
 use crate::txn::Incarnation;
-use crate::{NodeId, PartitionNumber, TableId};
+use crate::{NodeId, PartitionNumber, TableId, TokenId};
 
 /// A complete replica of a partition of a colocation group.
 pub type Replica = (TableId, PartitionNumber);
@@ -30,6 +31,8 @@ pub trait FailoverDriver: Log {
         failed: NodeId,
         incarnation: Option<Incarnation>,
     ) -> Result<Vec<Replica>, Self::Error>;
+    /// Whether one of the active nodes that answer has committed its part of a schema change.
+    async fn has_any_committed(&mut self, change: TokenId) -> Result<bool, Self::Error>;
     /// Runs `work` in a transaction with the DDL lock, in which no replica or partition changes its place otherwise.
     async fn with_ddl_lock<T>(
         &mut self,
@@ -64,7 +67,16 @@ pub async fn fail_over<D: FailoverDriver>(
             return Ok(Progress::Over(reason));
         }
         // Until the node is fenced it can return, which ends all of these waits.
-        if metadata.ddl().pending().is_some_and(|(_, change)| change.coordinator == node) {
+        if let Some((_, change)) = metadata.ddl().pending().filter(|(_, it)| it.coordinator == node)
+        {
+            // The second phase begins only when the coordinator and its followers have the commit.
+            let token = change.entry.token;
+            if driver.has_any_committed(token).await? {
+                let settle = DdlCommand::Settle { token, by: node, is_committed: true };
+                if driver.propose(MetadataCommand::Ddl(settle)).await? {
+                    continue;
+                }
+            }
             return Ok(Progress::Waiting(format!(
                 "waits for node {node}: only it knows whether its last schema change was committed"
             )));

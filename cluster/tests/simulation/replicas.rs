@@ -189,6 +189,10 @@ async fn finish(
 }
 
 impl FailoverDriver for Process {
+    async fn has_any_committed(&mut self, _: cluster::TokenId) -> Result<bool, Error> {
+        unreachable!("no simulated client changes the schema")
+    }
+
     async fn partitions_of(&mut self, node: NodeId) -> Result<Vec<Replicated>, Error> {
         self.step().await;
         Ok(self.replicated(&self.again().catalog, node))

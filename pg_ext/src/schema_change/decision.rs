@@ -180,6 +180,7 @@ fn settle(change: &Change, is_committed: bool) {
         Phase::Asked => return,
         Phase::Intended if is_committed && wait::is_commit_unconfirmed() => return,
         Phase::Intended => {
+            pg::failpoint::reach("intent-ended");
             let Ok(identity) = my_identity() else { return };
             DdlCommand::Settle { token: change.token, by: identity.node_id, is_committed }
         }

@@ -10,21 +10,21 @@ use cluster::recovery::{FailoverDriver, Log, Progress, Replica, block_on, fail_o
 use cluster::redistribution::job_of_schema;
 use cluster::sharding::{PROMOTION_LOCK_TIMEOUT, Place, Replicated};
 use cluster::txn::Incarnation;
-use cluster::{NodeId, TableId};
+use cluster::{NodeId, TableId, TokenId};
 use fdw::session;
 use pg::wait::WaitEvent;
 use pg::{Report, query, transaction, wait};
 use pgrx::prelude::*;
 
-use super::promotion::{finish_on, partitions_of, promote, relocation, replicas_on};
-use crate::catalog::ActingAs;
+use super::promotion::{finish_on, has_committed, partitions_of, promote, relocation, replicas_on};
 use crate::catalog::replica_levels::levels;
+use crate::catalog::{ActingAs, registry};
 use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::{self, errors};
 use crate::node::log_client::{self, confirmed_metadata};
 use crate::schema_change::{self, lock_ddl};
-use crate::timeouts::{FAILOVER_POLL_INTERVAL, FAILOVER_RETRY_INTERVAL};
+use crate::timeouts::{FAILOVER_POLL_INTERVAL, FAILOVER_RETRY_INTERVAL, REPLICA_SURVEY_TIMEOUT};
 use crate::txn::recovery::evict_blockers;
 
 /// The job that fails over a node that is down.
@@ -124,6 +124,19 @@ impl FailoverDriver for Driver {
             }
             finished => finished,
         }
+    }
+
+    async fn has_any_committed(&mut self, change: TokenId) -> Result<bool, Report> {
+        self.in_transaction(|| {
+            for member in registry()?.members().iter().filter(|member| member.is_active) {
+                match has_committed(member, change, REPLICA_SURVEY_TIMEOUT) {
+                    Ok(false) => {}
+                    Err(report) if jobs::is_transient(&report) => {}
+                    answer => return answer,
+                }
+            }
+            Ok(false)
+        })
     }
 
     async fn with_ddl_lock<T>(

@@ -1,14 +1,16 @@
 //! The steps that a failover and a planned switchover to replicas have in common.
 
+use std::time::Duration;
+
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::Relocation;
 use cluster::recovery::Replica;
 use cluster::sharding::{Place, Replicated, promotions_after_loss};
 use cluster::txn::Incarnation;
-use cluster::{NodeId, PartitionNumber, TableId};
+use cluster::{NodeId, PartitionNumber, TableId, TokenId};
 use pg::Report;
 
-use crate::catalog::registry;
+use crate::catalog::{Member, registry};
 use crate::jobs::is_transient;
 use crate::operations::moves::apply_promotion;
 use crate::rpc::autonomous::AutonomousConnection;
@@ -33,6 +35,13 @@ pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>,
         Err(report) if is_transient(&report) => Ok(None),
         Err(report) => Err(report),
     }
+}
+
+/// Whether a node has committed its part of a schema change.
+pub fn has_committed(member: &Member, change: TokenId, timeout: Duration) -> Result<bool, Report> {
+    let sql = "SELECT EXISTS (SELECT FROM shardman.ddl_done WHERE token = $1)";
+    let mut session = AutonomousConnection::to_member(member, timeout)?;
+    session.ask(RemoteQuery::new(sql, &[&change.0]))?.one()
 }
 
 /// Has `node` apply the last changes of `source`, and returns its complete replicas. `lost` is the

@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 use serde::{Deserialize, Serialize};
 
-use super::promotion::{choose, partitions_of, replicas_on};
+use super::promotion::{choose, has_committed, partitions_of, replicas_on};
 use crate::catalog::{queries, registry};
 use crate::jobs::driver::JobDriver;
 use crate::jobs::errors::unknown_node;
@@ -102,14 +102,10 @@ impl RemoveNode {
             .pending()
             .filter(|(_, it)| it.coordinator == node && metadata.is_given_up(node));
         let Some(token) = pending.map(|(_, it)| it.entry.token) else { return Ok(()) };
-        let is_done = "SELECT EXISTS (SELECT FROM shardman.ddl_done WHERE token = $1)";
         let mut is_committed = false;
         for other in registry()?.members().iter().filter(|it| it.is_active || it.is_down) {
             if !metadata.is_given_up(other.id) {
-                let mut session =
-                    AutonomousConnection::to_member(other, NODE_REMOVAL_QUERY_TIMEOUT)?;
-                is_committed |=
-                    session.ask(RemoteQuery::new(is_done, &[&token.0]))?.one::<bool>()?;
+                is_committed |= has_committed(other, token, NODE_REMOVAL_QUERY_TIMEOUT)?;
             }
         }
         propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))

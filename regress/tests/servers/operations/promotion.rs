@@ -695,6 +695,26 @@ fn a_failover_does_not_overrule_the_switch_of_a_move() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_failover_does_not_wait_for_an_intent_that_another_node_has_committed() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (key, client) = (keys_on_node(&cluster, T, 3)?[0], cluster.session(3)?);
+    client.run(&format!(
+        "BEGIN; CREATE TABLE later (id int PRIMARY KEY) WITH (replicated); UPDATE {T} SET v = 1 WHERE id = {key}"
+    ))?;
+    let _queue = pause_worker(&cluster.superuser(3)?, "schema worker")?;
+    let failpoint = regress::Failpoint::arm(&cluster, "intent-ended")?;
+    let commit = std::thread::spawn(move || client.run("COMMIT"));
+    let _backend = failpoint.reached()?;
+    cluster.on_node("kill", 3)?;
+    ensure!(commit.join().expect("no panic").is_err());
+    until_failed_over(&one, 3)?;
+    one.run("INSERT INTO later VALUES (1)")?;
+    restart(&cluster, 3, &one)?;
+    until(&cluster.session(3)?, "count(*) = 1 FROM later")?;
+    ensure_changed(&one, T, &[key])
+}
+
+#[test]
 fn a_node_that_was_lost_in_the_commit_of_an_intent_is_removed_by_force() -> anyhow::Result<()> {
     let (cluster, one) = kill_during_switch()?;
     cluster.superuser(1)?.run("SELECT shardman.rm_node(3, force => true)")?;
