@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use regress::{Session, TestCluster, pg_config};
+use regress::{Session, TestCluster, jobs, pg_config};
+
+use crate::waiting::until;
 
 /// Of the nodes of the stored clusters.
 pub const FIRST_PORT: u16 = 14100;
@@ -85,8 +87,23 @@ fn the_clusters_that_releases_stored_answer_as_they_did() -> anyhow::Result<()> 
             continue;
         }
         opens(&folder).with_context(|| format!("the cluster of release {release}"))?;
+        if release == "0.2.0" {
+            moves_while_catalogs_differ(&folder)?;
+        }
     }
     Ok(())
+}
+
+/// The driver's node could bring the replicas along, and the others could not.
+fn moves_while_catalogs_differ(folder: &Path) -> anyhow::Result<()> {
+    let cluster = TestCluster::stored(&folder.join("cluster.tar.xz"), FIRST_PORT)?;
+    let one = cluster.session(1)?;
+    until(&one, "cluster = library FROM shardman.version_info()")?;
+    one.run("ALTER EXTENSION shardman UPDATE")?;
+    one.run("CREATE TABLE moved (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 1, replicas = 1)")?;
+    until(&one, "count(*) = 1 FROM shardman.replicas WHERE rel = 'moved'::regclass AND in_sync")?;
+    let job = "SELECT shardman.move_part(part_name, node_id % 3 + 1) FROM shardman.parts WHERE rel = 'moved'::regclass";
+    jobs::succeeded(&cluster, one.integer(job)?)
 }
 
 fn opens(folder: &Path) -> anyhow::Result<()> {

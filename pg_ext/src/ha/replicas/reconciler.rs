@@ -27,8 +27,6 @@ use crate::schema_change::lock_ddl;
 use crate::settings;
 use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL, STATUS_QUERY_TIMEOUT};
 
-const LOCAL_REPLICAS: &str = "SELECT shardman.local_replicas()::pg_catalog.text";
-
 /// The state that the reconciler keeps between its checks.
 #[derive(Default)]
 pub struct Reconciler {
@@ -122,8 +120,9 @@ impl Reconciler {
             self.nodes = None;
             return Ok(Due::default());
         }
+        let sql = "SELECT shardman.local_replicas()::pg_catalog.text";
         let nodes = self.nodes.get_or_insert_with(Observers::of_nodes_that_are_up);
-        for (node, held) in nodes.ask(LOCAL_REPLICAS, STATUS_QUERY_TIMEOUT)?.answers {
+        for (node, held) in nodes.ask(sql, STATUS_QUERY_TIMEOUT)?.answers {
             self.known.insert(node, (Instant::now(), held));
         }
         let timeout = settings::replica_timeout().max(2 * RECONCILER_INTERVAL);
@@ -186,8 +185,12 @@ pub fn nodes_after_move(
     if wanted.get(&group).is_none_or(|count| *count == 0) || !has_catalog_0_3() {
         return Ok(Vec::new());
     }
+    // During an upgrade, each node gets the catalogue that records expected streams by itself.
+    let sql = "SELECT pg_catalog.json_build_array(shardman.local_replicas(), EXISTS (
+                   SELECT FROM pg_catalog.pg_attribute WHERE attname OPERATOR(pg_catalog.=) 'replica_nodes'
+                     AND attrelid OPERATOR(pg_catalog.=) 'shardman.move'::pg_catalog.regclass))::pg_catalog.text";
     let Answers { answers, errors } =
-        nodes.ask::<Vec<LocalReplica>>(LOCAL_REPLICAS, STATUS_QUERY_TIMEOUT)?;
+        nodes.ask::<(Vec<LocalReplica>, bool)>(sql, STATUS_QUERY_TIMEOUT)?;
     if !errors.is_empty() {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
@@ -196,7 +199,10 @@ pub fn nodes_after_move(
         .detail(errors.join("; "))
         .hint("The job tries again by itself. A move needs all nodes up."));
     }
-    let known: Vec<_> = answers.iter().map(|(node, held)| (*node, &held[..])).collect();
+    if answers.iter().any(|(_, (_, is_upgraded))| !is_upgraded) {
+        return Ok(Vec::new());
+    }
+    let known: Vec<_> = answers.iter().map(|(node, (held, _))| (*node, &held[..])).collect();
     let moved = Place { group, partition, source, destination };
     Ok(after_move(&partitions(wanted, &known)?, moved, &active_nodes()?, local_metadata()?.zones()))
 }
