@@ -273,6 +273,11 @@ impl Registry {
         &self.members
     }
 
+    /// The ids of the active members.
+    pub fn active_nodes(&self) -> Vec<NodeId> {
+        self.members().iter().filter(|member| member.is_active).map(|member| member.id).collect()
+    }
+
     /// How often the set of active nodes had changed when the members were read.
     pub fn epoch(&self) -> u64 {
         self.epoch

@@ -130,7 +130,7 @@ impl Reconciler {
         let registry = registry()?;
         self.known.retain(|node, _| registry.member(*node).is_some());
         let known: Vec<_> = self.known.iter().map(|(node, (_, held))| (*node, &held[..])).collect();
-        let (all, active) = (partitions(wanted, &known)?, active_nodes()?);
+        let (all, active) = (partitions(wanted, &known)?, registry.active_nodes());
         let missing = missing(&all, &active, metadata.zones()).into_iter();
         let missing = missing.map(|it| Ok((it, part_name(it.group, it.partition)?)));
         Ok(Due {
@@ -171,10 +171,6 @@ fn partitions(
     Ok(all)
 }
 
-fn active_nodes() -> Result<Vec<NodeId>, Report> {
-    Ok(registry()?.members().iter().filter(|it| it.is_active).map(|it| it.id).collect())
-}
-
 /// The nodes that get replicas with a move; a transient error unless all nodes answer. Needs a transaction.
 pub fn nodes_after_move(
     relocation: &Relocation,
@@ -204,7 +200,12 @@ pub fn nodes_after_move(
     }
     let known: Vec<_> = answers.iter().map(|(node, (held, _))| (*node, &held[..])).collect();
     let moved = Place { group, partition, source, destination };
-    Ok(after_move(&partitions(wanted, &known)?, moved, &active_nodes()?, local_metadata()?.zones()))
+    Ok(after_move(
+        &partitions(wanted, &known)?,
+        moved,
+        &registry()?.active_nodes(),
+        local_metadata()?.zones(),
+    ))
 }
 
 /// Submits a failover for each node that needs one. All nodes do so, under a key that makes it one job. Returns whether

@@ -96,9 +96,7 @@ pub fn partitions_of(replicas: &[(Replica, NodeId)]) -> Result<Vec<Replicated>, 
 
 /// For a planned switchover: the replica to promote for each partition of `source`.
 pub fn choose(source: NodeId, replicas: &[(Replica, NodeId)]) -> Result<Vec<Relocation>, Report> {
-    let registry = registry()?;
-    let active = registry.members().iter().filter(|member| member.is_active);
-    let active: Vec<_> = active.map(|member| member.id).collect();
+    let active = registry()?.active_nodes();
     Ok(promotions_after_loss(&partitions_of(replicas)?, source, &active)
         .into_iter()
         .map(relocation)

@@ -110,7 +110,7 @@ impl Round {
     }
 }
 
-/// Like `TestCluster::cut_off`, for nodes whose ids are no longer their places.
+/// Like `TestCluster::cut_off`, for nodes whose ids differ from their places.
 fn cut_off(cluster: &TestCluster, node: u16, length: Duration) -> anyhow::Result<()> {
     let ids = (1..=5).map(|node| Ok(u16::try_from(cluster.member_id(node)?)?));
     let mut others = ids.collect::<anyhow::Result<Vec<_>>>()?;
@@ -136,7 +136,7 @@ fn fail_over_and_back(cluster: &TestCluster, standby: &Server) -> anyhow::Result
         .try_for_each(|it| Ok(std::fs::remove_dir_all(it.with_extension("old"))?))
 }
 
-/// Has persons take each other's unique names until it is told to stop, whatever fails.
+/// Has persons take each other's unique names until `stop` is set, whatever fails.
 fn rename_persons(connstr: &str, mut random: Prng, stop: &AtomicBool) {
     let mut session = None;
     while !stop.load(Ordering::Relaxed) {
