@@ -37,6 +37,11 @@ CREATE TABLE shardman_replica.commit_decision (LIKE shardman.commit_decision);
 ALTER TABLE shardman_replica.commit_decision ADD PRIMARY KEY (coordinator, life, xid);
 COMMENT ON TABLE shardman_replica.commit_decision IS 'decisions of nodes whose partitions have replicas here';
 
+CREATE TABLE shardman.copied_decisions (node_id integer PRIMARY KEY);
+COMMENT ON TABLE shardman.copied_decisions IS 'nodes all of whose commit decisions this node has in shardman_replica.commit_decision';
+REVOKE ALL ON shardman.copied_decisions FROM PUBLIC;
+GRANT SELECT ON shardman.copied_decisions TO PUBLIC;
+
 REVOKE ALL ON shardman.replica_level, shardman.held_replica, shardman.replica_source, shardman_replica.commit_decision FROM PUBLIC;
 GRANT SELECT ON shardman.replica_level, shardman.held_replica, shardman.replica_source TO PUBLIC;
 
@@ -113,7 +118,17 @@ CREATE FUNCTION shardman.list_replica_holders() RETURNS TABLE (node_id integer, 
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'list_replica_holders_wrapper';
 COMMENT ON FUNCTION shardman.list_replica_holders() IS 'internal: the rows of shardman.replica_holders';
 
-CREATE VIEW shardman.replica_holders AS SELECT * FROM shardman.list_replica_holders();
+CREATE VIEW shardman.decision_followers AS
+    SELECT h.node_id, h.in_sync FROM shardman.list_replica_holders() AS h JOIN shardman.node AS n ON n.id = h.node_id
+    WHERE n.state = 'active' AND NOT EXISTS (SELECT FROM shardman.placement AS p WHERE p.node_id = h.node_id);
+COMMENT ON VIEW shardman.decision_followers IS 'the nodes that keep the commit decisions of an active node without partitions, and end its transactions if it is lost';
+COMMENT ON COLUMN shardman.decision_followers.node_id IS 'node without partitions';
+COMMENT ON COLUMN shardman.decision_followers.in_sync IS 'nodes that have all its decisions';
+GRANT SELECT ON shardman.decision_followers TO PUBLIC;
+
+CREATE VIEW shardman.replica_holders AS
+    SELECT h.node_id, CASE WHEN h.node_id IN (SELECT node_id FROM shardman.decision_followers) THEN '{}' ELSE h.in_sync END AS in_sync
+    FROM shardman.list_replica_holders() AS h;
 COMMENT ON VIEW shardman.replica_holders IS 'the nodes that have all changes of a node''s partitions: it waits for them with each commit, and they go on in its place';
 COMMENT ON COLUMN shardman.replica_holders.node_id IS 'node that writes the partitions';
 COMMENT ON COLUMN shardman.replica_holders.in_sync IS 'nodes that have all changes of them';

@@ -1160,6 +1160,24 @@ CREATE OR REPLACE FUNCTION shardman.partition_options(relid regclass) RETURNS te
 
 COMMENT ON FUNCTION shardman.undistribute_table(regclass) IS 'makes a sharded table, with its rows, an ordinary one of this node';
 
+CREATE TABLE shardman.copied_decisions (node_id integer PRIMARY KEY);
+COMMENT ON TABLE shardman.copied_decisions IS 'nodes all of whose commit decisions this node has in shardman_replica.commit_decision';
+REVOKE ALL ON shardman.copied_decisions FROM PUBLIC;
+GRANT SELECT ON shardman.copied_decisions TO PUBLIC;
+INSERT INTO shardman.copied_decisions SELECT DISTINCT source FROM shardman.held_replica WHERE is_complete;
+
+CREATE VIEW shardman.decision_followers AS
+    SELECT h.node_id, h.in_sync FROM shardman.list_replica_holders() AS h JOIN shardman.node AS n ON n.id = h.node_id
+    WHERE n.state = 'active' AND NOT EXISTS (SELECT FROM shardman.placement AS p WHERE p.node_id = h.node_id);
+COMMENT ON VIEW shardman.decision_followers IS 'the nodes that keep the commit decisions of an active node without partitions, and end its transactions if it is lost';
+COMMENT ON COLUMN shardman.decision_followers.node_id IS 'node without partitions';
+COMMENT ON COLUMN shardman.decision_followers.in_sync IS 'nodes that have all its decisions';
+GRANT SELECT ON shardman.decision_followers TO PUBLIC;
+
+CREATE OR REPLACE VIEW shardman.replica_holders AS
+    SELECT h.node_id, CASE WHEN h.node_id IN (SELECT node_id FROM shardman.decision_followers) THEN '{}' ELSE h.in_sync END AS in_sync
+    FROM shardman.list_replica_holders() AS h;
+
 ALTER TABLE shardman.move ADD replica_nodes integer[] NOT NULL DEFAULT '{}';
 COMMENT ON COLUMN shardman.move.replica_nodes IS 'on the destination and on these nodes: they get replicas at the cutover, and follow the destination already';
 COMMENT ON COLUMN shardman.stat_progress_move.phase IS 'starting, publishing, waiting for old transactions, preparing, copying, building indexes, building replicas, catching up, cleaning up or finished';

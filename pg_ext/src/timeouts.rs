@@ -114,6 +114,8 @@ pub const REPLICA_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 pub const EMPTY_STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting to the source of replicas, and for its description of their stream.
 pub const STREAM_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of an attempt to create a stream for decisions. Its slot waits for the source's running transactions.
+pub const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a source waits for its replica nodes to receive all that it has written.
 pub const REPLICA_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of a source's checks whether its replica nodes have received all that it has written.

@@ -101,9 +101,10 @@ impl Metadata {
         })
     }
 
-    /// What has to happen before a node is removed. `has_partitions` says whether it still holds some.
-    pub fn removal_obstacle(&self, id: NodeId, has_partitions: bool) -> Option<RemovalObstacle> {
-        if has_partitions && !self.in_sync_replica_nodes(id).is_empty() {
+    /// What has to happen before a node is removed. `is_forced` says that an active node may be dead, and that it may
+    /// still hold partitions.
+    pub fn removal_obstacle(&self, id: NodeId, is_forced: bool) -> Option<RemovalObstacle> {
+        if (is_forced || self.is_down(id)) && !self.in_sync_replica_nodes(id).is_empty() {
             return Some(match self.is_down(id) {
                 true => RemovalObstacle::OwnFailover,
                 false => RemovalObstacle::ActiveWithReplicas,
@@ -241,6 +242,7 @@ mod tests {
         assert_eq!(metadata.removal_obstacle(TARGET, true), None);
         metadata.apply(MetadataCommand::MarkDown { node: FAILED });
         assert_eq!(metadata.removal_obstacle(FAILED, true), Some(OwnFailover));
+        assert_eq!(metadata.removal_obstacle(FAILED, false), Some(OwnFailover));
         let kind = JobKind::RemoveNode { node: TARGET, force: true };
         let (key, owner) = ("k".to_owned(), "alice".to_owned());
         let submit = JobCommand::Submit { key, kind, owner, home: TARGET, at: 0 };

@@ -6,7 +6,9 @@ use super::outcome::{RECORDS_OUTCOMES, step_of};
 use super::server::Log;
 use crate::ddl_log::DdlCommand;
 use crate::metadata::{Metadata, MetadataCommand, ReplicaCommand};
-use crate::sharding::{FailoverPlan, Place, Replicated, Survey, plan_failover};
+use crate::sharding::{
+    DecisionCopy, FailoverPlan, Place, Replicated, Survey, plan_failover, plan_without_partitions,
+};
 use crate::txn::Incarnation;
 use crate::{NodeId, PartitionNumber, TableId, TokenId};
 
@@ -17,6 +19,14 @@ pub type Replica = (TableId, PartitionNumber);
 pub trait FailoverDriver: Log {
     /// The partitions of a node that may have replicas, each with the number that it needs and none listed.
     async fn partitions_of(&mut self, node: NodeId) -> Result<Vec<Replicated>, Self::Error>;
+    /// Whether a node has any partition, also of a table without replicas.
+    async fn has_partitions(&mut self, node: NodeId) -> Result<bool, Self::Error>;
+    /// What `node` has of the commit decisions of `failed`; `None` if it is down or does not answer.
+    async fn decisions_on(
+        &mut self,
+        node: NodeId,
+        failed: NodeId,
+    ) -> Result<Option<DecisionCopy>, Self::Error>;
     /// The replicas that `node` has of the partitions of `failed`; `None` if it is down or does not answer.
     async fn replicas_on(
         &mut self,
@@ -117,9 +127,20 @@ async fn plan<D: FailoverDriver>(
     failed: NodeId,
     damaged: &[NodeId],
 ) -> Result<FailoverPlan, D::Error> {
+    let mut in_sync = metadata.in_sync_replica_nodes(failed);
+    in_sync.retain(|node| !damaged.contains(node) && !metadata.is_given_up(*node));
+    if metadata.version() >= RECORDS_OUTCOMES
+        && metadata.failover_outcome(failed).is_none()
+        && !driver.has_partitions(failed).await?
+    {
+        let mut followers = Vec::new();
+        for node in in_sync {
+            followers.push((node, driver.decisions_on(node, failed).await?));
+        }
+        return Ok(plan_without_partitions(&followers));
+    }
     let (mut partitions, mut unreachable) = (driver.partitions_of(failed).await?, Vec::new());
-    let in_sync = metadata.in_sync_replica_nodes(failed).into_iter();
-    for node in in_sync.filter(|node| !damaged.contains(node) && !metadata.is_given_up(*node)) {
+    for node in in_sync {
         let Some(held) = driver.replicas_on(node, failed).await? else {
             unreachable.push(node);
             continue;
@@ -165,6 +186,11 @@ async fn finish<D: FailoverDriver>(
     plan: &FailoverPlan,
 ) -> Result<Option<NodeId>, D::Error> {
     let FailoverPlan::Promote { target, promotions } = plan else { return Ok(None) };
+    if promotions.is_empty() {
+        driver.finish_on(*target, failed, metadata.incarnation_of(failed)).await?;
+        let is_recorded = driver.confirmed_metadata().await?.failover_outcome(failed).is_some();
+        return Ok((!is_recorded).then_some(*target));
+    }
     let mut nodes: Vec<_> = promotions.iter().map(|place| place.destination).collect();
     nodes.sort_unstable_by_key(|node| (node != target, *node));
     nodes.dedup();

@@ -87,6 +87,32 @@ pub fn plan_failover(survey: &Survey<'_>) -> FailoverPlan {
     FailoverPlan::Promote { target, promotions: partitions.iter().filter_map(promotion).collect() }
 }
 
+/// Whether a node has a copy of another's commit decisions, the best promotion target last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DecisionCopy {
+    /// It has none, or an incomplete one.
+    Missing,
+    /// It has all decisions.
+    Complete,
+    /// It also gets a replica of a partition that is moving to the other node. The cutover may have been decided.
+    WithReplica,
+}
+
+/// Chooses the target for a failed node that has no partitions, among its followers in sync. Those that have not
+/// answered have no `DecisionCopy`.
+pub fn plan_without_partitions(followers: &[(NodeId, Option<DecisionCopy>)]) -> FailoverPlan {
+    let best = followers.iter().max_by_key(|(node, copy)| (*copy, Reverse(*node)));
+    let unreachable: Vec<_> =
+        followers.iter().filter(|(_, copy)| copy.is_none()).map(|(node, _)| *node).collect();
+    match best {
+        Some(&(target, copy)) if copy >= Some(DecisionCopy::Complete) => {
+            FailoverPlan::Promote { target, promotions: Vec::new() }
+        }
+        _ if unreachable.is_empty() => FailoverPlan::NothingToPromote,
+        _ => FailoverPlan::WaitForReplicaNodes(unreachable),
+    }
+}
+
 /// The kind of lock for which a failover waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AwaitedLock {
@@ -264,5 +290,18 @@ mod tests {
             let may_have_replica = |it: &&Replicated| is_one_unreachable || !it.replicas.is_empty();
             prop_assert_eq!(promotions.len(), partitions.iter().filter(may_have_replica).count());
         }
+    }
+
+    #[test]
+    fn a_node_without_partitions_fails_over_to_a_follower_with_its_decisions() {
+        use DecisionCopy::*;
+        let plan =
+            |first, second| plan_without_partitions(&[(NodeId(1), first), (NodeId(2), second)]);
+        let to = |target| FailoverPlan::Promote { target: NodeId(target), promotions: Vec::new() };
+        assert_eq!(plan(Some(Complete), Some(Complete)), to(1));
+        assert_eq!(plan(None, Some(Complete)), to(2));
+        assert_eq!(plan(Some(Complete), Some(WithReplica)), to(2));
+        assert_eq!(plan(Some(Missing), None), FailoverPlan::WaitForReplicaNodes(vec![NodeId(2)]));
+        assert_eq!(plan(Some(Missing), Some(Missing)), FailoverPlan::NothingToPromote);
     }
 }

@@ -3,6 +3,7 @@
 
 mod bounds;
 mod cascade;
+mod decisions;
 mod definition;
 mod exchange;
 mod failover;
@@ -18,12 +19,14 @@ mod subparts;
 
 pub use bounds::{Bound, Layout};
 pub use cascade::cascade_batches;
+pub use decisions::{decision_followers, with_former_followers};
 pub use definition::{
     ColumnDefinition, ConstraintDefinition, ForeignKeyDefinition, NOT_VALID, TableDefinition,
 };
 pub use exchange::{Exchange, Kept};
 pub use failover::{
-    AwaitedLock, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction, plan_failover,
+    AwaitedLock, DecisionCopy, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction,
+    plan_failover, plan_without_partitions,
 };
 pub use leaf_name::{
     LEAF_SCHEMA, LONGEST_NAME, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,

@@ -15,6 +15,8 @@ pub struct History {
     transactions: Vec<(Vec<Partition>, Result<(), Error>)>,
     seen: Vec<bool>,
     fault: Option<String>,
+    /// How often a follower has settled the transactions of a node without partitions.
+    pub without_partitions: u64,
 }
 
 impl History {
@@ -45,6 +47,8 @@ pub struct Summary {
     pub unknown: u64,
     pub promotions: u64,
     pub lost_disks: u64,
+    /// Failovers of nodes without partitions.
+    pub without_partitions: u64,
 }
 
 impl Sum for Summary {
@@ -54,6 +58,7 @@ impl Sum for Summary {
             unknown: sum.unknown + it.unknown,
             promotions: sum.promotions + it.promotions,
             lost_disks: sum.lost_disks + it.lost_disks,
+            without_partitions: sum.without_partitions + it.without_partitions,
         })
     }
 }
@@ -72,6 +77,10 @@ pub fn trouble(world: &Rc<World>) -> Option<String> {
             || process.catalog.position != latest.position
         {
             "does not serve"
+        } else if !latest.placement.contains(&id)
+            && latest.metadata.in_sync_replica_nodes(id).is_empty()
+        {
+            "has neither partitions nor a follower"
         } else if !process.node().disk.tables.prepared.is_empty() {
             "has a prepared transaction"
         } else {
@@ -89,7 +98,12 @@ pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String
         return Err(fault);
     }
     let lost_disks = world.faults.borrow().lost.is_some().into();
-    let mut summary = Summary { promotions: latest.position.0, lost_disks, ..Summary::default() };
+    let mut summary = Summary {
+        promotions: latest.position.0,
+        lost_disks,
+        without_partitions: history.without_partitions,
+        ..Summary::default()
+    };
     for (row, (partitions, result)) in history.transactions.iter().enumerate() {
         let has_row = |it: &&Partition| {
             world.node(latest.placement[**it]).disk.tables.rows[it].contains(&row)

@@ -63,6 +63,7 @@ fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
     println!("{all:?}");
     // A simulation in which nothing happens proves nothing.
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
+    assert!(all.without_partitions > 0);
 }
 
 #[test]

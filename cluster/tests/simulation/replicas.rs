@@ -5,7 +5,7 @@ use std::rc::Rc;
 use cluster::ddl_log::DdlPosition;
 use cluster::metadata::Zones;
 use cluster::recovery::{FailoverDriver, Log, Replica, decided_elsewhere, record_outcome};
-use cluster::sharding::{Place, Replicated, missing};
+use cluster::sharding::{DecisionCopy, Place, Replicated, decision_followers, missing};
 use cluster::txn::Incarnation;
 use cluster::{NodeId, PartitionNumber, TableId};
 
@@ -38,6 +38,20 @@ impl Process {
         .collect()
     }
 
+    /// The nodes that are to follow this one because it has no partitions.
+    pub fn decision_followers(&self) -> Vec<NodeId> {
+        let catalog = self.again().catalog;
+        if catalog.placement.contains(&self.id) || !catalog.is_active(self.id) {
+            return Vec::new();
+        }
+        let active = catalog.metadata.active_nodes();
+        decision_followers(self.id, self.world.replicas, &active, &Zones::default())
+    }
+
+    fn has_decisions_of(&self, source: NodeId) -> bool {
+        self.node().disk.replicas.contains_key(&source)
+    }
+
     fn held_of(&self, source: NodeId) -> Vec<Replica> {
         let node = self.node();
         let held = node.disk.replicas.get(&source).into_iter().flat_map(|it| it.tables.rows.keys());
@@ -50,6 +64,7 @@ pub async fn rebuild(process: Process) {
     let (world, me) = (&process.world, process.id);
     loop {
         process.sleep(REBUILD_INTERVAL).await;
+        process.decision_followers().into_iter().for_each(|node| copy_decisions(&process, node));
         let catalog = process.again().catalog;
         let mut all = process.replicated(&catalog, me);
         for (node, stream) in &process.node().disk.streams {
@@ -64,6 +79,23 @@ pub async fn rebuild(process: Process) {
         if let Some(place) = world.executor.choose(&missing) {
             build(&process, place.partition.0.into(), place.destination);
         }
+    }
+}
+
+/// Begins a stream for decisions alone, in a moment in which no commit is under way.
+fn copy_decisions(process: &Process, destination: NodeId) {
+    let world = &process.world;
+    let is_current = Process::new(world, destination).catalog.position == world.latest().position;
+    if !world.are_linked(process.id, destination) || !is_current {
+        return;
+    }
+    let (mut source, mut holder) = (process.node(), world.node(destination));
+    if source.disk.waiting.is_empty() && !holder.disk.replicas.contains_key(&process.id) {
+        world.event(format!("node {destination} copies the decisions of node {}", process.id));
+        let decisions = source.disk.tables.decisions.clone();
+        let (tables, received) = (Tables { decisions, ..Tables::default() }, source.disk.wal.len());
+        holder.disk.replicas.insert(process.id, Replicas { tables, received });
+        source.disk.streams.entry(destination).or_default();
     }
 }
 
@@ -137,7 +169,8 @@ pub fn apply_promotions(process: &Process) -> Result<(), Error> {
                 .replicas
                 .get_mut(&before[partition])
                 .and_then(|it| it.tables.rows.remove(&partition));
-            disk.replicas.retain(|_, replicas| !replicas.tables.rows.is_empty());
+            disk.replicas
+                .retain(|source, it| *source != before[partition] || !it.tables.rows.is_empty());
             if after[partition] == process.id {
                 disk.tables.rows.insert(partition, replica.expect("the promoted replica"));
             }
@@ -157,13 +190,15 @@ async fn finish(
     let is_fenced = metadata.is_failing_over(failed) && !process.again().catalog.is_active(failed);
     require(is_fenced, "the node is not fenced")?;
     let held = process.held_of(failed);
+    let is_empty = !process.again().catalog.placement.contains(&failed);
+    if !held.is_empty() || (is_empty && process.has_decisions_of(failed)) {
+        let is_recorded = record_outcome(&mut process, &metadata, failed, incarnation).await?;
+        require(is_recorded, "the node is not fenced")?;
+        process.world.history.borrow_mut().without_partitions += u64::from(is_empty);
+    }
     if held.is_empty() {
         return Ok(held);
     }
-    require(
-        record_outcome(&mut process, &metadata, failed, incarnation).await?,
-        "the node is not fenced",
-    )?;
     let prepared: Vec<_> = {
         let node = process.node();
         node.disk
@@ -196,6 +231,23 @@ impl FailoverDriver for Process {
     async fn partitions_of(&mut self, node: NodeId) -> Result<Vec<Replicated>, Error> {
         self.step().await;
         Ok(self.replicated(&self.again().catalog, node))
+    }
+
+    async fn has_partitions(&mut self, node: NodeId) -> Result<bool, Error> {
+        self.step().await;
+        Ok(self.again().catalog.placement.contains(&node))
+    }
+
+    async fn decisions_on(
+        &mut self,
+        node: NodeId,
+        failed: NodeId,
+    ) -> Result<Option<DecisionCopy>, Error> {
+        if !self.again().catalog.is_active(node) {
+            return Ok(None);
+        }
+        let has_copy = self.call(node, async move |it| Ok(it.has_decisions_of(failed))).await;
+        Ok(has_copy.ok().map(|it| if it { DecisionCopy::Complete } else { DecisionCopy::Missing }))
     }
 
     async fn replicas_on(

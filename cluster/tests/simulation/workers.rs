@@ -8,6 +8,7 @@ use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{MetadataCommand, ReplicaCommand};
 use cluster::recovery::{Log, fail_over, forget_overruled_decisions, recover};
+use cluster::sharding::with_former_followers;
 use cluster::standby_sync::{Follower, Seen, Step, names_for, next_step};
 
 use crate::executor::Time;
@@ -162,6 +163,7 @@ impl Supervisor {
     }
 
     fn next_step(&mut self, process: &Process, in_sync: &[NodeId]) -> Step {
+        let for_decisions = with_former_followers(&process.decision_followers(), in_sync);
         let (now, node) = (process.now(), process.node());
         let written = node.disk.wal.len();
         let ids = node.disk.streams.keys().chain(in_sync);
@@ -178,7 +180,8 @@ impl Supervisor {
             *waits_since = is_waited_for.then(|| waits_since.unwrap_or(written as u64));
             Follower {
                 name: String::as_str(name),
-                is_wanted: stream.is_some_and(|it| !it.partitions.is_empty()),
+                is_wanted: stream
+                    .is_some_and(|it| !it.partitions.is_empty() || for_decisions.contains(id)),
                 is_in_sync: in_sync.contains(id),
                 has_news: false,
                 waits_since: *waits_since,

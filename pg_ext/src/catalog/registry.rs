@@ -195,6 +195,11 @@ impl Registry {
         self.groups.get(&group).map(|group| group.nodes.as_slice())
     }
 
+    /// Whether a node holds a partition of any table.
+    pub fn has_partitions(&self, node: NodeId) -> bool {
+        self.groups.values().any(|group| group.nodes.contains(&node))
+    }
+
     /// The hashes of a group's partitions; empty if their numbers are the remainders of one modulus.
     pub fn bounds(&self, group: TableId) -> &[Bound] {
         self.bounds.get(&group).map_or(&[], Vec::as_slice)

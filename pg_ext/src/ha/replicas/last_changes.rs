@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 
 use super::applier::Applier;
 use super::journal::Journal;
-use super::{local, receiver};
+use super::{decisions, local, receiver};
 use crate::catalog::{ActingAs, registry};
 use crate::node::log_client::confirmed_metadata;
 use crate::timeouts::{JOURNAL_RELEASE_POLL_INTERVAL, JOURNAL_RELEASE_TIMEOUT};
@@ -51,14 +51,16 @@ fn finish(
     let held = local::all()?.into_iter().filter(|held| held.source == source && held.is_complete);
     let held: Vec<_> = held.map(|held| (held.group, held.partition)).collect();
     // A node that has given its replicas up has lost the source's decisions with them.
-    if let Some((metadata, incarnation)) = failure.filter(|_| !held.is_empty()) {
+    let has_decisions = !held.is_empty()
+        || (!registry()?.has_partitions(source) && decisions::copied()?.contains(&source));
+    if let Some((metadata, incarnation)) = failure.filter(|_| has_decisions) {
         // The source may have been restarted since an earlier attempt.
         let incarnation =
             metadata.failover_outcome(source).map_or(incarnation, |outcome| outcome.incarnation);
         if !record_outcome(&metadata, source, incarnation)? {
             return Err(not_fenced(source));
         }
-        if !is_resolved(source, incarnation.0 as i64)? {
+        if !held.is_empty() && !is_resolved(source, incarnation.0 as i64)? {
             end_prepared(source, &mut applier, &mut journal)?;
             record_resolved(source, incarnation.0 as i64)?;
         }

@@ -8,7 +8,7 @@ use pg::Report;
 use pg::transaction::{catching_errors, in_transaction};
 use pgrx::prelude::*;
 
-use super::{journal, local, publisher, receiver};
+use super::{decisions, journal, local, publisher, receiver};
 use crate::catalog::{is_installed, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::node::serving;
@@ -61,7 +61,10 @@ impl Launcher {
         for other in others {
             if !self.workers.contains(other) && journal::exists(other) {
                 // In this order: a journal that is gone while something of it was applied is a loss.
-                in_transaction(|| local::reset_position(other))?;
+                in_transaction(|| {
+                    decisions::delete_released(other)?;
+                    local::reset_position(other)
+                })?;
                 journal::remove(other)?;
             }
         }
@@ -103,12 +106,13 @@ impl Launcher {
     }
 }
 
-/// Active nodes whose partitions have replicas here, and nodes that have none here.
+/// The active nodes that this one has to follow, and the nodes that it does not follow.
 fn sources() -> Result<(BTreeSet<NodeId>, Vec<NodeId>), Report> {
     if !is_installed() {
         return Ok(Default::default());
     }
     let registry = registry()?;
+    decisions::release_unused(&(&local::sources_of_replicas()? | &decisions::wanted()?))?;
     let held = local::sources()?;
     let members = registry.members().iter();
     let others = members.map(|member| member.id).filter(|it| !held.contains(it)).collect();

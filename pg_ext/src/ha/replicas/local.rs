@@ -15,7 +15,7 @@ use pg::{Report, query, syscache};
 use pgrx::datum::DatumWithOid;
 use pgrx::prelude::*;
 
-use super::expected;
+use super::{decisions, expected};
 use crate::catalog::generated::run_generated;
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::{find_by_name, find_relation};
@@ -109,8 +109,13 @@ pub fn all() -> Result<Vec<Held>, Report> {
     held.collect()
 }
 
-/// The nodes that this one has to follow: their partitions have replicas here, or are about to get some by a move.
+/// The nodes that this one has to follow, for replicas or for their decisions alone.
 pub fn sources() -> Result<BTreeSet<NodeId>, Report> {
+    Ok(&(&sources_of_replicas()? | &decisions::wanted()?) | &decisions::copied()?)
+}
+
+/// The nodes whose partitions have replicas here, or are about to get some by a move.
+pub fn sources_of_replicas() -> Result<BTreeSet<NodeId>, Report> {
     // A cutover may commit in between, and turns the one kind into the other.
     let expected = expected::sources()?;
     Ok(all()?.into_iter().map(|held| held.source).chain(expected).collect())
@@ -153,14 +158,7 @@ pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
 /// Records that the source now streams all changes of the replica, and stores its commit `decisions`, given as JSON.
 pub fn complete(relocation: &Relocation, decisions: &str) -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    // The stream may be inserting the same decisions.
-    Spi::run("LOCK TABLE shardman_replica.commit_decision IN SHARE ROW EXCLUSIVE MODE")?;
-    query::update(
-        "INSERT INTO shardman_replica.commit_decision
-         SELECT * FROM jsonb_populate_recordset(NULL::shardman_replica.commit_decision, $1::jsonb)
-         ON CONFLICT DO NOTHING",
-        &[decisions.into()],
-    )?;
+    decisions::store(relocation.source, decisions)?;
     mark_complete(relocation)
 }
 
@@ -252,6 +250,7 @@ pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
 /// tables.
 pub fn unregister_all_of(source: NodeId) -> Result<(), Report> {
     expected::forget(source)?;
+    decisions::release(source)?;
     let _acting = ActingAs::owner_of_the_catalogs();
     let sql = "DELETE FROM shardman_replica.commit_decision WHERE coordinator = $1";
     query::update(sql, &[(source.0 as i32).into()])?;
@@ -300,7 +299,9 @@ pub fn drop_all() -> Result<(), Report> {
            AND relname OPERATOR(pg_catalog.<>) 'commit_decision'
            AND relnamespace OPERATOR(pg_catalog.=) '{REPLICA_SCHEMA}'::pg_catalog.regnamespace"
     ))?;
-    for table in ["replica_level", "held_replica", "replica_source"] {
+    let tables = [c"replica_level", c"held_replica", c"replica_source", c"copied_decisions"];
+    for table in tables.into_iter().filter(|table| find_catalog(table).is_some()) {
+        let table = table.to_string_lossy();
         Spi::run(&format!("DELETE FROM shardman.{table}"))?;
     }
     Ok(Spi::run("DELETE FROM shardman_replica.commit_decision")?)

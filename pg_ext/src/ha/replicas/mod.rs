@@ -7,9 +7,11 @@
 //! replicas; missing ones are rebuilt (`reconciler`). Statements may read a local replica (`reads`) as long as the
 //! source's commits wait for it (`leases`). Before a table's definition changes, its replicas get all its rows
 //! (`drain`), and then change with it (`schema`). A partition that moves has new replicas from its cutover on
-//! (`expected`, `moved`).
+//! (`expected`, `moved`). Every stream brings the source's commit decisions, and a node without partitions has streams for
+//! these alone (`decisions`).
 
 mod applier;
+mod decisions;
 mod drain;
 mod expected;
 mod journal;
@@ -38,6 +40,7 @@ use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::origin::timeline;
 use crate::node::worker;
 
+pub use decisions::followers as decision_followers;
 pub use drain::{drain_streams, drop_unable_to_follow};
 pub use expected::{expect, replica_nodes as expected_replica_nodes};
 pub use launcher::Launcher;

@@ -4,10 +4,12 @@
 //! holder of such a lock may be waiting for the supervisor or the receiver that asks.
 
 use cluster::ddl::DroppedReplicas;
-use cluster::rebalance::{Lsn, Relocation};
+use cluster::rebalance::{Lsn, MoveWork, Relocation};
 use cluster::sharding::{LEAF_SCHEMA, LeafName};
 use cluster::{NodeId, TableId};
+use pg::json::to_json;
 use pg::rows::{self, Required};
+use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
 use pg::{Report, compat, locks, query, wait};
 use pgrx::prelude::*;
@@ -22,7 +24,10 @@ use crate::partitions::lookup::{
 };
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
-use crate::timeouts::{REPLICA_DRAIN_POLL_INTERVAL, REPLICA_DRAIN_TIMEOUT, STREAM_QUERY_TIMEOUT};
+use crate::timeouts::{
+    REPLICA_DRAIN_POLL_INTERVAL, REPLICA_DRAIN_TIMEOUT, STREAM_CREATION_TIMEOUT,
+    STREAM_QUERY_TIMEOUT,
+};
 use crate::transfer::{
     create_slot, drop_publication, drop_slot, ensure_replica_identity, flush_wal, has_publication,
 };
@@ -65,6 +70,18 @@ pub fn sent_by(member: &Member, name: &str) -> Result<Option<Sent>, Report> {
          WHERE slot_name OPERATOR(pg_catalog.=) $1 AND wal_status OPERATOR(pg_catalog.<>) 'lost'";
     let sent = session.ask(RemoteQuery::new(sql, &[&name]))?;
     if sent.is_empty() { Ok(None) } else { sent.json() }
+}
+
+/// Has `member` keep the stream `name`, and returns the [`decisions`] that it has then. Needs no transaction.
+pub fn open_for_decisions(member: &Member, name: &str) -> Result<String, Report> {
+    let mut session = in_transaction(|| {
+        AutonomousConnection::to_member(member, STREAM_CREATION_TIMEOUT)?.if_recognised(member)
+    })?;
+    session.ask("SET client_connection_check_interval = '1s'")?;
+    let mut run = |work: MoveWork| session.call("move_work", &[&to_json(&work)?]);
+    run(MoveWork::OpenStream { name: name.to_owned() })?;
+    run(MoveWork::KeepChanges { name: name.to_owned() })?;
+    run(MoveWork::Decisions)?.json()
 }
 
 /// What this node has decided as a coordinator, as JSON.

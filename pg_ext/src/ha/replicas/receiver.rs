@@ -10,10 +10,11 @@ use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::applier::Applier;
+use super::decisions;
 use super::journal::{self, Journal};
 use super::local::{self, Held};
 use super::progress::{self, Progress};
-use super::publisher::{name_of, sent_by};
+use super::publisher::{name_of, open_for_decisions, sent_by};
 use super::stream::{Message, Stream};
 use crate::catalog::{ActingAs, Member, queries, registry};
 use crate::jobs::is_transient;
@@ -113,6 +114,9 @@ fn flush_commits() {
 /// Receives and applies the changes of `source` until none are needed any more, or an error occurs.
 fn receive(source: NodeId) -> Result<(), Report> {
     let Some((member, name)) = in_transaction(|| find_stream(source))? else { return Ok(()) };
+    if in_transaction(|| lacks_decisions(source))? {
+        copy_decisions(&member, &name)?;
+    }
     let sent = in_transaction(|| sent_by(&member, &name))?;
     let mut journal = Journal::open(source)?;
     let is_journal_lost = journal.is_new() && in_transaction(|| local::has_applied(source))?;
@@ -169,6 +173,10 @@ fn receive(source: NodeId) -> Result<(), Report> {
         }
         if last_check.elapsed() >= REPLICA_WORKER_CHECK_INTERVAL {
             last_check = Instant::now();
+            if in_transaction(|| lacks_decisions(source))? {
+                // The next worker copies them.
+                return Ok(());
+            }
             match in_transaction(|| Ok((find_stream(source)?, is_active(source)?)))? {
                 // The new address may ask for encryption.
                 (Some((now, _)), _) if now.connstr != member.connstr => {
@@ -184,7 +192,29 @@ fn receive(source: NodeId) -> Result<(), Report> {
     }
 }
 
-/// The source and the name of its stream; `None` if it is not active or has no replicas here.
+/// Whether this node is to follow `source` for its decisions alone, and has no copy of them yet.
+fn lacks_decisions(source: NodeId) -> Result<bool, Report> {
+    Ok(decisions::wanted()?.contains(&source)
+        && !local::sources_of_replicas()?.contains(&source)
+        && !decisions::copied()?.contains(&source))
+}
+
+/// Begins to follow a node without partitions, with an empty journal and the decisions that it has by now.
+fn copy_decisions(source: &Member, name: &str) -> Result<(), Report> {
+    in_transaction(|| {
+        decisions::delete_released(source.id)?;
+        local::reset_position(source.id)
+    })?;
+    flush_commits();
+    journal::remove(source.id)?;
+    let decisions = open_for_decisions(source, name)?;
+    in_transaction(|| decisions::store(source.id, &decisions))?;
+    // The source counts on the copy as soon as the stream has caught up.
+    flush_commits();
+    Ok(())
+}
+
+/// The source and the name of its stream; `None` if it is not active or is not followed.
 fn find_stream(source: NodeId) -> Result<Option<(Member, String)>, Report> {
     if !local::sources()?.contains(&source) {
         return Ok(None);

@@ -75,7 +75,7 @@ impl Default for FollowerMonitor {
 struct Known {
     standby: Option<Standby>,
     replica_nodes: ReplicaNodes,
-    /// The names of the streams to replica nodes, and whether each publishes partitions or is about to.
+    /// The names of the streams to replica nodes, and whether commits should wait for each.
     streams: Vec<(String, bool)>,
 }
 
@@ -321,10 +321,15 @@ fn known(me: NodeId) -> Result<Option<Known>, Report> {
     let standby = standbys.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
     let replica_nodes = replica_nodes.into_iter().find(|(node, ..)| *node == me).map(|(.., it)| it);
     // Read before the streams: a cutover may commit in between, and gives an expected stream its partition.
-    let expected = replicas::expected_replica_nodes()?;
+    let mut wanted = replicas::expected_replica_nodes()?;
     let (replica_nodes, mut streams) = (replica_nodes.unwrap_or_default(), replicas::streams()?);
+    if streams.iter().any(|(_, is_wanted)| !is_wanted) {
+        // Read after the streams, for a cutover that takes the last partition away.
+        let in_sync: Vec<_> = replica_nodes.in_sync.iter().copied().collect();
+        wanted.extend(replicas::decision_followers(&in_sync)?);
+    }
     for (name, is_wanted) in &mut streams {
-        *is_wanted |= replica_node_of(name).is_some_and(|node| expected.contains(&node));
+        *is_wanted |= replica_node_of(name).is_some_and(|node| wanted.contains(&node));
     }
     for replica_node in &replica_nodes.in_sync {
         if !streams.iter().any(|(name, _)| replica_node_of(name) == Some(*replica_node)) {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, ReplicaCommand};
 use cluster::recovery::{FailoverDriver, Log, Progress, Replica, block_on, fail_over};
 use cluster::redistribution::job_of_schema;
-use cluster::sharding::{PROMOTION_LOCK_TIMEOUT, Place, Replicated};
+use cluster::sharding::{DecisionCopy, PROMOTION_LOCK_TIMEOUT, Place, Replicated};
 use cluster::txn::Incarnation;
 use cluster::{NodeId, TableId, TokenId};
 use fdw::session;
@@ -16,7 +16,9 @@ use pg::wait::WaitEvent;
 use pg::{Report, query, transaction, wait};
 use pgrx::prelude::*;
 
-use super::promotion::{finish_on, has_committed, partitions_of, promote, relocation, replicas_on};
+use super::promotion::{
+    decisions_on, finish_on, has_committed, partitions_of, promote, relocation, replicas_on,
+};
 use crate::catalog::replica_levels::levels;
 use crate::catalog::{ActingAs, registry};
 use crate::jobs::driver::JobDriver;
@@ -99,6 +101,18 @@ impl FailoverDriver for Driver {
                 |it: Replicated| Some(Replicated { wanted: *levels.get(&it.group)?, ..it });
             Ok(partitions.filter_map(with_level).collect())
         })
+    }
+
+    async fn has_partitions(&mut self, node: NodeId) -> Result<bool, Report> {
+        self.in_transaction(|| Ok(registry()?.has_partitions(node)))
+    }
+
+    async fn decisions_on(
+        &mut self,
+        node: NodeId,
+        failed: NodeId,
+    ) -> Result<Option<DecisionCopy>, Report> {
+        self.in_transaction(|| decisions_on(node, failed))
     }
 
     async fn replicas_on(

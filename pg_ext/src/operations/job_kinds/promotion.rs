@@ -5,10 +5,11 @@ use std::time::Duration;
 use cluster::ddl::NodeCommand;
 use cluster::rebalance::Relocation;
 use cluster::recovery::Replica;
-use cluster::sharding::{Place, Replicated, promotions_after_loss};
+use cluster::sharding::{DecisionCopy, Place, Replicated, promotions_after_loss};
 use cluster::txn::Incarnation;
 use cluster::{NodeId, PartitionNumber, TableId, TokenId};
 use pg::Report;
+use pgrx::PgSqlErrorCode;
 
 use crate::catalog::{Member, registry};
 use crate::jobs::is_transient;
@@ -22,18 +23,44 @@ use crate::timeouts::REPLICA_SURVEY_TIMEOUT;
 /// The complete replicas that `node` has of `source`'s partitions; `None` if it is down or does not
 /// answer.
 pub fn replicas_on(node: NodeId, source: NodeId) -> Result<Option<Vec<Replica>>, Report> {
-    let member = registry()?.member(node).filter(|member| member.is_active).cloned();
-    let Some(member) = member else { return Ok(None) };
     let sql =
         "SELECT coalesce(pg_catalog.json_agg(pg_catalog.json_build_array(group_id, pnum)), '[]')
          FROM shardman.held_replica WHERE is_complete AND source OPERATOR(pg_catalog.=) $1";
+    ask_about(node, sql, source)?.map(|answer| read_replicas(&answer, node)).transpose()
+}
+
+/// What `node` has of the commit decisions of `source`; `None` if it is down or does not answer.
+pub fn decisions_on(node: NodeId, source: NodeId) -> Result<Option<DecisionCopy>, Report> {
+    let sql =
+        "SELECT EXISTS (SELECT FROM shardman.held_replica WHERE source OPERATOR(pg_catalog.=) $1)
+                   OR EXISTS (SELECT FROM shardman.move WHERE destination OPERATOR(pg_catalog.=) $1
+                                AND pg_catalog.cardinality(replica_nodes) OPERATOR(pg_catalog.>) 0)
+               FROM shardman.copied_decisions WHERE node_id OPERATOR(pg_catalog.=) $1";
+    let answer = match ask_about(node, sql, source) {
+        // The node has yet to get the catalogue that records copies.
+        Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE => {
+            return Ok(Some(DecisionCopy::Missing));
+        }
+        answer => answer?,
+    };
+    let copy = |with_replica| match with_replica {
+        None => DecisionCopy::Missing,
+        Some(false) => DecisionCopy::Complete,
+        Some(true) => DecisionCopy::WithReplica,
+    };
+    answer.map(|answer| answer.optional().map(copy)).transpose()
+}
+
+/// Runs a query about `source` on `node`; `None` if that is down or does not answer.
+fn ask_about(node: NodeId, sql: &str, source: NodeId) -> Result<Option<Reply>, Report> {
+    let member = registry()?.member(node).filter(|member| member.is_active).cloned();
+    let Some(member) = member else { return Ok(None) };
     let session = AutonomousConnection::to_member(&member, REPLICA_SURVEY_TIMEOUT);
     match session
         .and_then(|session| session.if_recognised(&member)?.ask(RemoteQuery::new(sql, &[&source])))
     {
-        Ok(answer) => read_replicas(&answer, node).map(Some),
         Err(report) if is_transient(&report) => Ok(None),
-        Err(report) => Err(report),
+        answer => answer.map(Some),
     }
 }
 

@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 use serde::{Deserialize, Serialize};
 
-use super::promotion::{choose, has_committed, partitions_of, replicas_on};
+use super::promotion::{choose, has_committed, replicas_on};
 use crate::catalog::{queries, registry};
 use crate::jobs::driver::JobDriver;
 use crate::jobs::errors::unknown_node;
@@ -120,9 +120,7 @@ impl RemoveNode {
                 "waits for the outcome of the last schema change of node {node}"
             )));
         }
-        let has_partitions = partitions_of(&[])?.iter().any(|it| it.node == node);
-        // Without force, `check_empty` refuses a node with partitions.
-        Ok(match metadata.removal_obstacle(node, has_partitions && self.force) {
+        Ok(match metadata.removal_obstacle(node, self.force) {
             None => self.need_for_node()?,
             Some(RemovalObstacle::OwnFailover) if metadata.has_standby_in_sync(node) => {
                 Some(format!(

@@ -6,6 +6,7 @@ mod bank;
 mod checked_rows;
 mod copies;
 mod credential;
+mod empty_nodes;
 mod failover;
 mod failover_wait;
 mod fault_matrix;

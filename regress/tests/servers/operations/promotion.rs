@@ -49,7 +49,7 @@ pub fn until_failed_over(session: &Session, node: u16) -> anyhow::Result<()> {
     )
 }
 
-fn restart(cluster: &TestCluster, node: u16, witness: &Session) -> anyhow::Result<()> {
+pub fn restart(cluster: &TestCluster, node: u16, witness: &Session) -> anyhow::Result<()> {
     cluster.on_node("start", node)?;
     until(witness, &format!("state = 'active' FROM shardman.nodes WHERE id = {node}"))
 }
@@ -82,7 +82,7 @@ fn commit_unacknowledged(
 
 /// Kills `node` during two commits that it coordinates. That of `received` has reached the replica on
 /// node 1, that of `lost` has not. No participant has heard of either.
-fn kill_during_commits(
+pub fn kill_during_commits(
     cluster: &TestCluster,
     node: u16,
     received: &[(&str, i64)],
