@@ -72,6 +72,11 @@ CREATE FUNCTION shardman.lease_replicas(holder integer) RETURNS boolean
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'lease_replicas_wrapper';
 COMMENT ON FUNCTION shardman.lease_replicas(integer) IS 'internal: has this node wait with each commit for a node with replicas of its partitions, which may answer readers that long';
 
+CREATE FUNCTION shardman.copy_replica(table_id bigint, work text) RETURNS text
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'copy_replica_wrapper';
+COMMENT ON FUNCTION shardman.copy_replica(bigint, text) IS 'internal: a step of copying the replicas of a table within the transaction that changes it';
+GRANT EXECUTE ON FUNCTION shardman.copy_replica(bigint, text) TO PUBLIC;
+
 CREATE FUNCTION shardman.settle_replicas(table_id bigint) RETURNS SETOF integer
     LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'settle_replicas_wrapper';
 COMMENT ON FUNCTION shardman.settle_replicas(bigint) IS 'internal: sends all changes of a table that is about to be altered; returns the nodes whose replicas lack some';

@@ -1178,6 +1178,11 @@ CREATE OR REPLACE VIEW shardman.replica_holders AS
     SELECT h.node_id, CASE WHEN h.node_id IN (SELECT node_id FROM shardman.decision_followers) THEN '{}' ELSE h.in_sync END AS in_sync
     FROM shardman.list_replica_holders() AS h;
 
+CREATE FUNCTION shardman.copy_replica(table_id bigint, work text) RETURNS text
+    LANGUAGE c STRICT VOLATILE PARALLEL UNSAFE AS 'MODULE_PATHNAME', 'copy_replica_wrapper';
+COMMENT ON FUNCTION shardman.copy_replica(bigint, text) IS 'internal: a step of copying the replicas of a table within the transaction that changes it';
+GRANT EXECUTE ON FUNCTION shardman.copy_replica(bigint, text) TO PUBLIC;
+
 ALTER TABLE shardman.move ADD replica_nodes integer[] NOT NULL DEFAULT '{}';
 COMMENT ON COLUMN shardman.move.replica_nodes IS 'on the destination and on these nodes: they get replicas at the cutover, and follow the destination already';
 COMMENT ON COLUMN shardman.stat_progress_move.phase IS 'starting, publishing, waiting for old transactions, preparing, copying, building indexes, building replicas, catching up, cleaning up or finished';

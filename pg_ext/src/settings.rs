@@ -31,6 +31,7 @@ static MOVE_LOCK_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(300);
 static MOVE_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
 static LEASE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(-1);
 static NODE_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
+static COPY_REPLICAS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static FAILOVER_WAIT: GucSetting<i32> = GucSetting::<i32>::new(15_000);
 static NUM_PARTS: GucSetting<i32> = GucSetting::<i32>::new(24);
 static READ_REPLICAS: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -173,6 +174,11 @@ pub fn move_rate() -> u64 {
 /// The number of partitions of a sharded table that does not say.
 pub fn num_parts() -> u16 {
     u16::try_from(NUM_PARTS.get()).expect("the setting's range is 1 to 1024")
+}
+
+/// Whether a transaction copies the replicas that cannot follow its schema changes.
+pub fn copy_replicas() -> bool {
+    COPY_REPLICAS.get()
 }
 
 /// Whether queries may read replicas on this node, if they mean the same there.
@@ -398,6 +404,14 @@ pub fn define() {
         i32::MAX / 1000,
         GucContext::Sighup,
         GucFlags::UNIT_S,
+    );
+    GucRegistry::define_bool_guc(
+        c"shardman.copy_replicas",
+        c"Sets whether a transaction copies the replicas of new tables, and those that cannot follow a change, before it commits.",
+        c"If off, its locks are released sooner, and the partitions have no replicas until these are rebuilt.",
+        &COPY_REPLICAS,
+        GucContext::Userset,
+        GucFlags::default(),
     );
     GucRegistry::define_bool_guc(
         c"shardman.read_replicas",

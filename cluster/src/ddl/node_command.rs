@@ -196,6 +196,11 @@ pub enum NodeCommand {
         /// The sharded table.
         table: TableId,
     },
+    /// Drop the tables of a table's replicas and stop publishing it. They are copied before the transaction commits.
+    SetReplicasAside {
+        /// The sharded table.
+        table: TableId,
+    },
     /// Set the number of replicas wanted for each partition of a group.
     WantReplicas {
         /// The colocation group.
@@ -294,6 +299,7 @@ impl NodeCommand {
             | NodeCommand::PromoteReplica(_)
             | NodeCommand::DropReplicas(_)
             | NodeCommand::AlignReplicas { .. }
+            | NodeCommand::SetReplicasAside { .. }
             | NodeCommand::WantReplicas { .. }
             | NodeCommand::SetStorage { .. } => false,
             NodeCommand::ChangeSubpart { change, .. } => {

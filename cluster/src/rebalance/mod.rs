@@ -3,6 +3,7 @@
 
 mod campaign;
 mod change;
+mod commit_copy;
 mod copied;
 mod pins;
 mod plan;
@@ -14,6 +15,7 @@ mod work;
 
 pub use campaign::{Campaign, CampaignStep};
 pub use change::{Change, Malformed, Relation, Tuple, Value, decode};
+pub use commit_copy::{CopyWork, EmptyReplica, RowBatch, StoredPart, mark_name, marked_partition};
 pub use copied::CopiedSnapshot;
 pub use pins::{Pin, open_nodes, owed_to_pins, plan_around};
 pub use plan::{Balance, Group, PlannedMove, choose_next};

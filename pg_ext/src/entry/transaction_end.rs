@@ -26,14 +26,15 @@ use crate::txn::{advisory, gate, held_cursors, postmaster_death, snapshot, state
 type Step = unsafe fn(XactEvent::Type);
 type SubtransactionStep = unsafe fn(SubXactEvent::Type, Subtransaction);
 
-const AT_TRANSACTION: [Step; 25] = [
+const AT_TRANSACTION: [Step; 26] = [
     // Flushes what deferred triggers have recorded for unique keys, before any other step reads it.
     unique::at_transaction,
     // Flushes what was recorded for foreign keys, then checks the deferred ones on other nodes.
     references::at_transaction,
     participant::at_transaction,
-    // May add steps to a schema change; all rows are written by now.
+    // These two may add steps to a schema change; all rows are written by now.
     row_log::before_commit,
+    replicas::copy_before_commit,
     hooks::at_transaction,
     sequence::at_transaction,
     statement_snapshot::at_transaction,

@@ -85,6 +85,7 @@ pub fn apply(command: NodeCommand) -> Result<(), Report> {
         }
         NodeCommand::DropReplicas(dropped) => replicas::drop_replicas(&dropped),
         NodeCommand::AlignReplicas { table } => replicas::align(table),
+        NodeCommand::SetReplicasAside { table } => replicas::set_aside_here(table),
         NodeCommand::WantReplicas { group, count } => replicas::set_wanted_count(group, count),
         NodeCommand::Drop { tables, statement } => drop::apply(&tables, &statement),
     };

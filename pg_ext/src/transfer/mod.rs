@@ -5,6 +5,7 @@
 
 mod applier;
 mod attach;
+mod batches;
 mod by_content;
 mod change_source;
 mod checks;
@@ -21,6 +22,7 @@ mod writer;
 
 pub use applier::ChangeApplier;
 pub use attach::{Bound, index_name, set_schema};
+pub use batches::{read_batch, write_batch};
 pub use change_source::ChangeSource;
 pub use checks::{checks_of, drop_refusing_checks};
 pub use executor::RowExecutor;

@@ -10,23 +10,12 @@ use pg::{Report, rows, syscache};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, ShardedTable, registry, replica_levels};
-use crate::ha::replicas;
 
 thread_local! {
     static OWN_JOB: Cell<Option<JobId>> = const { Cell::new(None) };
 }
 
-/// Refuses DDL on sharded tables of which a partition is being moved. The DDL lock is held, so no move begins
-/// meanwhile. Their replicas are rebuilt afterwards.
-pub fn prepare_tables_for_ddl(rels: &[pg_sys::Oid]) -> Result<(), Report> {
-    let registry = registry()?;
-    rels.iter().filter_map(|rel| registry.table_of(*rel)).try_for_each(|table| {
-        replicas::drop_all_for_change(table.group_id)?;
-        check_table_not_moving(table.rel)
-    })
-}
-
-/// Refuses DDL on a table that is being moved. For statements that replicas follow, or that do not concern them.
+/// Refuses DDL on a table that is being moved. The DDL lock is held, so no move begins meanwhile.
 pub fn check_table_not_moving(rel: pg_sys::Oid) -> Result<(), Report> {
     let Some(group) = registry()?.table_of(rel).map(|table| table.group_id) else { return Ok(()) };
     check_group_not_moving(group, &format!("cannot alter table {}", printed_name(rel)))

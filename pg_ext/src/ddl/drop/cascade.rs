@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 
+use cluster::ddl::TableLock;
 use cluster::sharding::LeafName;
 use pg::relation::{printed_name, table_of_index};
 use pg::strings::text_of;
@@ -16,14 +17,15 @@ use crate::catalog::relation::is_leaf_schema;
 use crate::catalog::{ActingAs, queries, registry};
 use crate::ddl::common::broadcast_state::{is_broadcast_to_all, is_broadcasting};
 use crate::ddl::common::drop_permit::is_permitted;
-use crate::ddl::common::in_use::{
-    check_table_not_moving, prepare_tables_for_ddl, with_log_or_replicas,
-};
+use crate::ddl::common::in_use::{check_table_not_moving, with_log_or_replicas};
 use crate::ddl::common::step::Reach;
 use crate::ddl::replicated::alter;
 use crate::ddl::sequences;
+use crate::ha::replicas;
 use crate::node::identity::my_identity_if_any;
+use crate::partitions::lookup::owner_of;
 use crate::schema_change::is_replaying;
+use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::settings;
 use crate::tables::row_log;
 
@@ -198,11 +200,16 @@ fn describe(
 /// it has `named` are checked separately.
 pub fn check_reached(named: &[pg_sys::Oid]) -> Result<(), Report> {
     for (rel, has_other_shape) in REACHED.take().into_iter().filter(|it| !named.contains(&it.0)) {
-        match has_other_shape {
-            true => prepare_tables_for_ddl(&[rel])?,
-            false => check_table_not_moving(rel)?,
-        }
+        check_table_not_moving(rel)?;
         let registry = registry()?;
+        if let Some(table) = registry.table_of(rel).filter(|_| has_other_shape)
+            && replicas::may_have_replicas(table.group_id)?
+        {
+            // Only a table's owner may lock it, and the dropped object may belong to another role.
+            let _acting = ActingAs::client(owner_of(rel)?);
+            lock_on_all_nodes(rel, TableLock::AccessExclusive)?;
+            replicas::copy_at_commit(rel)?;
+        }
         if registry.logged_of(rel).is_some_and(|(table, _)| !row_log::is_ready_for_change(table)) {
             let name = printed_name(rel);
             return Err(Report::not_supported(format!(

@@ -14,7 +14,7 @@ use pgrx::prelude::*;
 
 use super::common::broadcast_state::is_broadcasting;
 use super::common::drop_permit::{end_permit, permit};
-use super::common::in_use::{check_table_not_moving, prepare_tables_for_ddl};
+use super::common::in_use::check_table_not_moving;
 use super::common::partition_guard::{direct_change_error, is_off_limits};
 use super::common::range_limits;
 use super::common::step::{Finish, Reach, Step};
@@ -195,10 +195,11 @@ fn drop_with_tables(
     is_whole: bool,
 ) -> Result<Step, Report> {
     let rels = with_partitions(&rels)?;
-    prepare_tables_for_ddl(&rels)?;
+    rels.iter().try_for_each(|rel| check_table_not_moving(*rel))?;
     before_rename_or_drop(&rels)?;
     rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
     rels.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
+    drop_replicas(&rels)?;
     let registry = registry()?;
     let tables = rels.iter().filter_map(|rel| registry.managed_id(*rel)).collect();
     permit(rels);

@@ -32,7 +32,7 @@ use crate::ddl::alter_table::computed_values::{self, Received, Values};
 use crate::ddl::common::align::align;
 use crate::ddl::common::broadcast_state::is_broadcasting;
 use crate::ddl::common::detach::Aside;
-use crate::ddl::common::in_use::{check_table_not_moving, prepare_tables_for_ddl};
+use crate::ddl::common::in_use::check_table_not_moving;
 use crate::ddl::common::statement_settings::settings_for;
 use crate::ddl::common::step::{self, Finish, Step};
 use crate::ddl::common::stored_names::{before_rename_or_drop, renames_or_drops};
@@ -389,7 +389,7 @@ fn before_alter_table(rel: pg_sys::Oid, for_copies: ForCopies) -> Result<bool, R
     match for_copies {
         ForCopies::Nothing => Ok(false),
         ForCopies::TheSame if replicas::can_follow(rel)? => replicas::drain_streams(rel),
-        _ => prepare_tables_for_ddl(&[rel]).map(|()| false),
+        _ => replicas::copy_at_commit(rel).map(|()| false),
     }
 }
 
@@ -469,7 +469,7 @@ impl CarriedHere {
         if let Some(rel) = self.table {
             foreign_keys::add(rel, &self.foreign_keys)?;
             if self.replicas_follow && !replicas::can_follow(rel)? {
-                prepare_tables_for_ddl(&[rel])?;
+                replicas::copy_at_commit(rel)?;
             }
         }
         self.sequence.as_ref().map_or(Ok(()), SequenceChange::finish)

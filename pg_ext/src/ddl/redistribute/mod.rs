@@ -256,15 +256,7 @@ fn rebuild_tables(wanted: Redistribution) -> Result<(), Report> {
     tables.analyze()?;
     tables.redirect_views()?;
     tables.replace_tables(&made, &[])?;
-    let levels = replica_levels::levels()?;
-    if tables.groups()?.iter().any(|group| levels.get(group).is_some_and(|level| *level > 0)) {
-        ereport!(
-            PgLogLevel::WARNING,
-            PgSqlErrorCode::ERRCODE_WARNING,
-            format!("table {} lacks its replicas until they are rebuilt", wanted.relation),
-            "They can be made only after this transaction has committed. shardman.replicas shows when they are in sync."
-        );
-    }
+    tables.groups()?.into_iter().for_each(replicas::note_redistributed);
     Ok(())
 }
 

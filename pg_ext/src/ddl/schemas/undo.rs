@@ -17,9 +17,10 @@ use crate::ddl::common::conversion::check_session;
 use crate::ddl::common::create_partitions::attach;
 use crate::ddl::common::dependents::{check_on_other_nodes, refuse_on_other_nodes};
 use crate::ddl::common::distributed_schemas::{find_home, forget, not_distributed};
-use crate::ddl::common::in_use::prepare_tables_for_ddl;
+use crate::ddl::common::in_use::check_table_not_moving;
 use crate::ddl::distribute::conversion::{put_aside, replace_old};
 use crate::ddl::sequences::forget_dropped_sequences;
+use crate::ha::replicas;
 use crate::schema_change::cutover_record::record_cutover;
 use crate::schema_change::table_locks::lock_on_all_nodes;
 use crate::schema_change::{self, lock_ddl, send};
@@ -62,7 +63,10 @@ pub fn undistribute(schema: pg_sys::Oid, name: &str) -> Result<(), Report> {
     }
     if !rels.is_empty() {
         schema_change::note_other_work();
-        prepare_tables_for_ddl(&rels)?;
+        for table in &sharded {
+            replicas::drop_all_for_change(table.group_id)?;
+            check_table_not_moving(table.rel)?;
+        }
         rels.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
         let refused = format!("cannot make the tables of schema \"{name}\" those of one node");
         let views = views_over(&rels, refused)?;

@@ -2,10 +2,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use cluster::NodeId;
-use cluster::rebalance::{Change, Lsn, Malformed, Piece, decode, messages};
-use cluster::sharding::REPLICA_SCHEMA;
+use cluster::rebalance::{Change, Lsn, Malformed, Piece, decode, marked_partition, messages};
+use cluster::sharding::{LeafName, REPLICA_SCHEMA};
 use cluster::txn::Gid;
+use cluster::{NodeId, PartitionNumber, TableId};
 use pg::Report;
 use pg::transaction::check_deferred;
 use pgrx::prelude::*;
@@ -30,6 +30,14 @@ struct Target {
     replica: Option<Held>,
 }
 
+/// Where the changes of a transaction are.
+#[derive(Default)]
+struct Changes {
+    pieces: Vec<u64>,
+    /// The partitions that the transaction has copied into their replicas, with its changes up to their marks.
+    copied: Vec<(TableId, PartitionNumber)>,
+}
+
 /// Applies the changes of one source node, and tracks how far it has come.
 pub struct Applier {
     source: NodeId,
@@ -37,8 +45,10 @@ pub struct Applier {
     next: u64,
     /// The local transaction that has applied the last pieces.
     last_transaction: u64,
-    /// The pieces of transactions that are prepared on the source, by gid.
-    prepared: HashMap<String, Vec<u64>>,
+    /// The transactions that are prepared on the source, by gid.
+    prepared: HashMap<String, Changes>,
+    /// The partitions whose marks are yet to come in the transaction that is being applied.
+    copied: Vec<(TableId, PartitionNumber)>,
     /// The targets by partition name.
     targets: HashMap<String, Target>,
     copies: ChangeApplier,
@@ -64,6 +74,7 @@ impl Applier {
             next: journal.first(),
             last_transaction: local::full_xid(xid.unwrap_or_default() as u32),
             prepared: HashMap::new(),
+            copied: Vec::new(),
             targets: HashMap::new(),
             locked: HashSet::new(),
             copies: ChangeApplier::new(REPLICA_SCHEMA, ActingAs::restricted),
@@ -103,7 +114,7 @@ impl Applier {
 
     /// The first piece that is still needed; all earlier ones are in the replicas.
     pub fn done(&self) -> u64 {
-        self.prepared.values().flatten().copied().min().map_or(self.next, |it| it.min(self.next))
+        self.prepared.values().flat_map(|it| &it.pieces).fold(self.next, |first, it| first.min(*it))
     }
 
     /// Applies complete units until none is left or `is_enough` returns true. `between` is called regularly to receive
@@ -119,8 +130,8 @@ impl Applier {
         self.lock_position()?;
         while self.has_work(journal) && !is_enough() {
             let Some(unit) = self.next_unit(journal)? else { break };
-            if let Some((at, pieces)) = self.track_prepared(unit) {
-                self.apply_transaction(journal, &pieces, at, between)?;
+            if let Some((at, changes)) = self.track_prepared(unit) {
+                self.apply_transaction(journal, changes, at, between)?;
             }
             between(journal)?;
         }
@@ -177,10 +188,10 @@ impl Applier {
         gid: &str,
         is_committed: bool,
     ) -> Result<(), Report> {
-        let pieces = self.prepared.remove(gid).unwrap_or_default();
+        let changes = self.prepared.remove(gid).unwrap_or_default();
         if is_committed {
             self.begin_transaction()?;
-            self.apply_transaction(journal, &pieces, Lsn(u64::MAX), &mut |_| Ok(()))?;
+            self.apply_transaction(journal, changes, Lsn(u64::MAX), &mut |_| Ok(()))?;
             self.copies.close();
         }
         Ok(())
@@ -188,7 +199,7 @@ impl Applier {
 
     /// The pieces of the next unit, and its first and last message.
     fn next_unit(&mut self, journal: &Journal) -> Result<Option<Unit>, Report> {
-        let (mut pieces, mut first) = (Vec::new(), None);
+        let (mut changes, mut first) = (Changes::default(), None);
         while self.next < journal.complete() {
             let number = self.next;
             self.next += 1;
@@ -196,26 +207,28 @@ impl Applier {
             if first.is_none() {
                 first = messages(&piece.bytes).next().transpose().map_err(damaged)?.map(decode);
             }
-            pieces.push(number);
+            changes.pieces.push(number);
+            // A damaged message is reported when it is applied.
+            changes.copied.extend(messages(&piece.bytes).flatten().filter_map(marked_partition));
             if piece.end.is_some() {
                 let last = messages(&piece.bytes).last().transpose().map_err(damaged)?;
                 let last = decode(last.unwrap_or_default()).map_err(damaged)?;
                 let first = first.unwrap_or(Err(Malformed)).map_err(damaged)?;
-                return Ok(Some(Unit { pieces, first, last }));
+                return Ok(Some(Unit { changes, first, last }));
             }
         }
         Ok(None)
     }
 
-    /// Keeps the list of prepared transactions. If `unit` commits a transaction, returns its position and pieces.
-    fn track_prepared(&mut self, unit: Unit) -> Option<(Lsn, Vec<u64>)> {
+    /// Keeps the list of prepared transactions. If `unit` commits a transaction, returns its position and changes.
+    fn track_prepared(&mut self, unit: Unit) -> Option<(Lsn, Changes)> {
         match (unit.first, unit.last) {
-            (_, Change::Prepare { gid, .. }) => drop(self.prepared.insert(gid, unit.pieces)),
+            (_, Change::Prepare { gid, .. }) => drop(self.prepared.insert(gid, unit.changes)),
             (_, Change::RollbackPrepared { gid, .. }) => drop(self.prepared.remove(&gid)),
             (_, Change::CommitPrepared { gid, at, .. }) => {
                 return Some((at, self.prepared.remove(&gid).unwrap_or_default()));
             }
-            (Change::Begin { at, .. }, _) => return Some((at, unit.pieces)),
+            (Change::Begin { at, .. }, _) => return Some((at, unit.changes)),
             _ => {}
         }
         None
@@ -225,14 +238,19 @@ impl Applier {
     fn apply_transaction(
         &mut self,
         journal: &mut Journal,
-        pieces: &[u64],
+        changes: Changes,
         at: Lsn,
         between: &mut dyn FnMut(&mut Journal) -> Result<(), Report>,
     ) -> Result<(), Report> {
-        for number in pieces {
-            let Piece { bytes, .. } = journal.piece(*number)?;
+        self.copied = changes.copied;
+        for number in changes.pieces {
+            let Piece { bytes, .. } = journal.piece(number)?;
             for message in messages(&bytes) {
-                let change = decode(message.map_err(damaged)?).map_err(damaged)?;
+                let message = message.map_err(damaged)?;
+                if let Some(marked) = marked_partition(message) {
+                    self.copied.retain(|it| *it != marked);
+                }
+                let change = decode(message).map_err(damaged)?;
                 self.apply_change(change, at)?;
             }
             between(journal)?;
@@ -253,7 +271,12 @@ impl Applier {
 
     /// Applies a change of relation `id`, if that has a replica here which lacks the changes at position `at`.
     fn write(&mut self, id: u32, change: &Change, at: Lsn) -> Result<(), Report> {
-        let target = self.targets.get(self.copies.name(id)?).filter(|target| target.since <= at);
+        let name = self.copies.name(id)?;
+        let is_copied = |leaf: LeafName| self.copied.contains(&(leaf.table, leaf.partition));
+        if !self.copied.is_empty() && LeafName::parse(name).is_some_and(is_copied) {
+            return Ok(());
+        }
+        let target = self.targets.get(name).filter(|target| target.since <= at);
         let Some(&Target { owner, replica, .. }) = target else { return Ok(()) };
         let is_decision = replica.is_none();
         // Decisions that are older than the stream may have been copied already.
@@ -316,7 +339,7 @@ impl Applier {
 }
 
 struct Unit {
-    pieces: Vec<u64>,
+    changes: Changes,
     first: Change,
     last: Change,
 }

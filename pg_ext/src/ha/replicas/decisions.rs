@@ -69,6 +69,13 @@ pub fn store(source: NodeId, decisions: &str) -> Result<(), Report> {
     update("INSERT INTO shardman.copied_decisions VALUES ($1) ON CONFLICT DO NOTHING", source)
 }
 
+/// Whether this node has a complete copy of the decisions of `source`. If so, it stays until this transaction ends.
+pub fn lock(source: NodeId) -> Result<bool, Report> {
+    let sql = "SELECT EXISTS (SELECT FROM (
+                   SELECT FROM shardman.copied_decisions WHERE node_id = $1 FOR SHARE) AS c)";
+    Ok(query::get_one(sql, &[(source.0 as i32).into()])? == Some(true))
+}
+
 /// Stops keeping the copies that no failover can ask for, except those of the nodes that are `followed` anyway.
 pub fn release_unused(followed: &BTreeSet<NodeId>) -> Result<(), Report> {
     let unused: Vec<_> = copied()?.difference(followed).copied().collect();
@@ -77,7 +84,12 @@ pub fn release_unused(followed: &BTreeSet<NodeId>) -> Result<(), Report> {
     }
     let (me, metadata) = (my_identity()?.node_id, local_metadata()?);
     let is_in_sync = |source: &NodeId| metadata.in_sync_replica_nodes(*source).contains(&me);
-    unused.into_iter().filter(|source| !is_in_sync(source)).try_for_each(release)
+    let sql = "DELETE FROM shardman.copied_decisions WHERE node_id = (
+                   SELECT node_id FROM shardman.copied_decisions WHERE node_id = $1 FOR UPDATE SKIP LOCKED)";
+    unused
+        .into_iter()
+        .filter(|source| !is_in_sync(source))
+        .try_for_each(|source| update(sql, source))
 }
 
 /// Records that the copy of the decisions of `source` may be incomplete from now on.

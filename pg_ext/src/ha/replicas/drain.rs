@@ -1,31 +1,50 @@
 //! Drains the streams before a schema change, so that replicas have all rows that were written under the old
-//! definition. Replicas that cannot get them are dropped and rebuilt.
+//! definition. Replicas that cannot get them are copied before the commit, or dropped and rebuilt.
 
 use std::collections::BTreeSet;
 
 use cluster::ddl::DroppedReplicas;
+use cluster::metadata::LogVersion;
 use cluster::{NodeId, PartitionNumber, TableId};
 use fdw::session::Everywhere;
 use pg::{OrRaise, Report, compat, locks, rows};
 use pgrx::prelude::*;
 
+use super::commit_copy;
 use super::publisher::{lagging_replica_nodes, replica_nodes_of};
 use super::reconciler::may_have_replicas;
 use super::sql::{drop_all_for_change, drop_for_change};
 use crate::catalog::{find_catalog, queries, registry};
+use crate::node::serving;
 use crate::partitions::lookup::{leaves_here, with_subpartitions};
 use crate::rpc::node_session::{for_nodes_only, is_called_by_node};
 use crate::rpc::peers;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change;
 
+/// The answer of a node on which the transaction has written the table. No node has this id.
+const IS_WRITTEN: NodeId = NodeId(0);
+
 /// Drains the streams of a table before a change that its replicas are to follow. Returns false if no replica can. The
 /// current transaction must hold the DDL lock, and block writers of the parent on all nodes.
 pub fn drain_streams(rel: pg_sys::Oid) -> Result<bool, Report> {
+    drain(rel, true)
+}
+
+/// Like [`drain_streams`], before a change that the replicas cannot follow.
+pub fn copy_at_commit(rel: pg_sys::Oid) -> Result<(), Report> {
+    drain(rel, false).map(drop)
+}
+
+fn drain(rel: pg_sys::Oid, can_follow: bool) -> Result<bool, Report> {
     let registry = registry()?;
     let Some(table) = registry.table_of(rel) else { return Ok(false) };
+    let (group, can_copy) = (table.group_id, commit_copy::is_possible());
+    if !can_follow && !can_copy {
+        return drop_all_for_change(group).map(|()| false);
+    }
     // PostgreSQL refuses the change, and writers are not kept off.
-    if !compat::owns_relation(rel) || !drop_unable_to_follow(table.group_id)? {
+    if !compat::owns_relation(rel) || !drop_unable_to_follow(group)? {
         return Ok(false);
     }
     let present = schema_change::present(&schema_change::missing_members()?)?;
@@ -37,11 +56,17 @@ pub fn drain_streams(rel: pg_sys::Oid) -> Result<bool, Report> {
     for node in asked.answers()? {
         late.insert(NodeId(rows::parse(&node)?));
     }
-    let group = table.group_id;
+    let can_follow = !late.remove(&IS_WRITTEN) && can_follow;
+    if !can_follow && !can_copy {
+        return drop_all_for_change(group).map(|()| false);
+    }
     for node in late {
         drop_for_change(DroppedReplicas { group, partition: None, node: Some(node) })?;
     }
-    Ok(true)
+    if !can_follow {
+        commit_copy::set_aside(table)?;
+    }
+    Ok(can_follow)
 }
 
 /// Before any change of a group's tables that replicas are to follow: drops those that are being made, and
@@ -76,7 +101,8 @@ fn settle_replicas(table: i64) -> SetOfIterator<'static, i32> {
     SetOfIterator::new(late.or_raise().into_iter().map(|node| node.0 as i32))
 }
 
-/// Waits until the replica nodes have all changes of the table's local partitions. Returns those that lack some.
+/// Waits until the replica nodes have all changes of the table's local partitions. Returns those that lack some, and
+/// [`IS_WRITTEN`] if this transaction has written one.
 fn settle_here(table: TableId) -> Result<Vec<NodeId>, Report> {
     let (mut replica_nodes, mut is_written) = (Vec::new(), false);
     for leaf in leaves_here(table)? {
@@ -89,10 +115,11 @@ fn settle_here(table: TableId) -> Result<Vec<NodeId>, Report> {
     }
     replica_nodes.sort_unstable();
     replica_nodes.dedup();
-    // This transaction's own writes are sent at its end, when the definition that they were made under is gone.
-    if is_written || replica_nodes.is_empty() {
-        Ok(replica_nodes)
-    } else {
-        lagging_replica_nodes(&replica_nodes)
+    // This transaction's own writes are sent at its end, when the definition that they were made under is gone. A
+    // coordinator of release 0.2.0 can only drop the replicas then.
+    if replica_nodes.is_empty() || (is_written && !serving::all_have(LogVersion(3))) {
+        return Ok(replica_nodes);
     }
+    let late = lagging_replica_nodes(&replica_nodes)?.into_iter();
+    Ok(late.chain(is_written.then_some(IS_WRITTEN)).collect())
 }

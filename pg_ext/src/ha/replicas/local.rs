@@ -123,7 +123,7 @@ pub fn sources_of_replicas() -> Result<BTreeSet<NodeId>, Report> {
 
 /// Makes the copies of a partition, which have everything before `since`, its replica.
 pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
-    let (group, number, source) = columns_of(relocation);
+    let (group, number, _) = columns_of(relocation);
     let _acting = ActingAs::owner_of_the_catalogs();
     let is_wanted = query::get_one::<bool>(
         // A schema change may be about to delete the row.
@@ -145,13 +145,25 @@ pub fn adopt(relocation: &Relocation, since: Lsn) -> Result<(), Report> {
         }
         set_schema(find_relation(MOVING_SCHEMA, &leaf.name)?, REPLICA_SCHEMA)?;
     }
+    register(relocation.group, relocation.partition, relocation.source, since, false)
+}
+
+/// Records a replica in the catalogue, in place of an earlier one of the partition.
+pub fn register(
+    group: TableId,
+    partition: PartitionNumber,
+    source: NodeId,
+    since: Lsn,
+    is_complete: bool,
+) -> Result<(), Report> {
+    let (group, number, source) = (group.0 as i64, i32::from(partition.0), source.0 as i32);
     note_change();
     query::update(
         "INSERT INTO shardman.held_replica (group_id, pnum, source, since, is_complete)
-         VALUES ($1, $2, $3, $4::pg_lsn, false)
+         VALUES ($1, $2, $3, $4::pg_lsn, $5)
          ON CONFLICT (group_id, pnum) DO UPDATE
-             SET source = excluded.source, since = excluded.since, is_complete = false, made = excluded.made",
-        &[group.into(), number.into(), source.into(), since.to_string().into()],
+             SET source = excluded.source, since = excluded.since, is_complete = $5, made = excluded.made",
+        &[group.into(), number.into(), source.into(), since.to_string().into(), is_complete.into()],
     )
 }
 

@@ -6,11 +6,14 @@
 //! replicas. When a node is down, a failover job has its last changes applied (`last_changes`) and promotes its
 //! replicas; missing ones are rebuilt (`reconciler`). Statements may read a local replica (`reads`) as long as the
 //! source's commits wait for it (`leases`). Before a table's definition changes, its replicas get all its rows
-//! (`drain`), and then change with it (`schema`). A partition that moves has new replicas from its cutover on
+//! (`drain`), and then change with it (`schema`) or are copied before the commit
+//! (`commit_copy`, `copy_work`). A partition that moves has new replicas from its cutover on
 //! (`expected`, `moved`). Every stream brings the source's commit decisions, and a node without partitions has streams for
 //! these alone (`decisions`).
 
 mod applier;
+mod commit_copy;
+mod copy_work;
 mod decisions;
 mod drain;
 mod expected;
@@ -40,8 +43,10 @@ use crate::node::identity::{my_identity, my_identity_if_any};
 use crate::node::origin::timeline;
 use crate::node::worker;
 
+pub use commit_copy::{copy_before_commit, note_created, note_redistributed};
+pub use copy_work::set_aside_here;
 pub use decisions::followers as decision_followers;
-pub use drain::{drain_streams, drop_unable_to_follow};
+pub use drain::{copy_at_commit, drain_streams, drop_unable_to_follow};
 pub use expected::{expect, replica_nodes as expected_replica_nodes};
 pub use launcher::Launcher;
 pub use leases::{LEASES, watch_lease};

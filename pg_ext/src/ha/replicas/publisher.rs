@@ -255,7 +255,8 @@ pub fn add_table(table: TableId) -> Result<(), Report> {
     Ok(())
 }
 
-fn add_leaf(leaf: &Leaf, name: &str) -> Result<(), Report> {
+/// Adds one leaf to a stream, unless it is published there.
+pub fn add_leaf(leaf: &Leaf, name: &str) -> Result<(), Report> {
     if streams_of(&leaf.name)?.iter().any(|stream| stream == name) {
         return Ok(());
     }
@@ -288,17 +289,20 @@ pub fn replica_nodes_of(leaf: &str) -> Result<Vec<NodeId>, Report> {
 
 /// Removes partitions from the streams to their dropped replicas.
 pub fn drop_replicas(dropped: &DroppedReplicas) -> Result<(), Report> {
-    let _acting = ActingAs::owner_of_the_catalogs();
-    let is_dropped =
-        |name: &String| dropped.node.is_none_or(|node| replica_node_of(name) == Some(node));
     let here = partitions_here(dropped.group)?.into_iter();
     for partition in here.filter(|it| dropped.partition.is_none_or(|partition| partition == *it)) {
-        for leaf in leaves_of(dropped.group, partition)? {
-            for name in streams_of(&leaf.name)?.into_iter().filter(is_dropped) {
-                let table = leaf.within(LEAF_SCHEMA);
-                Spi::run(&format!("ALTER PUBLICATION {name} DROP TABLE {table}"))?;
-            }
-        }
+        let leaves = leaves_of(dropped.group, partition)?;
+        leaves.iter().try_for_each(|leaf| remove_leaf(leaf, dropped.node))?;
+    }
+    Ok(())
+}
+
+/// Removes a leaf from the stream to one replica node, or from all.
+pub fn remove_leaf(leaf: &Leaf, node: Option<NodeId>) -> Result<(), Report> {
+    let _acting = ActingAs::owner_of_the_catalogs();
+    let is_meant = |name: &String| node.is_none_or(|node| replica_node_of(name) == Some(node));
+    for name in streams_of(&leaf.name)?.into_iter().filter(is_meant) {
+        Spi::run(&format!("ALTER PUBLICATION {name} DROP TABLE {}", leaf.within(LEAF_SCHEMA)))?;
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ pub struct Reconciler {
 
 /// What a node says of a replica that it has.
 #[derive(Clone, serde::Deserialize)]
-struct LocalReplica {
+pub struct LocalReplica {
     group_id: u64,
     pnum: u16,
     source: u32,
@@ -206,6 +206,20 @@ pub fn nodes_after_move(
         &registry()?.active_nodes(),
         local_metadata()?.zones(),
     ))
+}
+
+/// Where the replicas of a new group belong, given what the nodes are `known` to have, and whether each replica node is
+/// in sync with its source.
+pub fn places_for_new_group(
+    group: TableId,
+    known: &[(NodeId, Vec<LocalReplica>)],
+) -> Result<Vec<(Place, bool)>, Report> {
+    let known: Vec<_> = known.iter().map(|(node, held)| (*node, &held[..])).collect();
+    let (all, metadata) = (partitions(levels()?, &known)?, local_metadata()?);
+    let places = missing(&all, &registry()?.active_nodes(), metadata.zones()).into_iter();
+    let is_in_sync =
+        |it: Place| metadata.in_sync_replica_nodes(it.source).contains(&it.destination);
+    Ok(places.filter(|place| place.group == group).map(|it| (it, is_in_sync(it))).collect())
 }
 
 /// Submits a failover for each node that needs one. All nodes do so, under a key that makes it one job. Returns whether

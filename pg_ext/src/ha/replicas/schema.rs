@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use cluster::ddl::{DroppedReplicas, NodeCommand};
 use cluster::sharding::{LeafName, REPLICA_SCHEMA};
-use cluster::{NodeId, TableId};
+use cluster::{NodeId, PartitionNumber, TableId};
 use pg::relation::qualified_name;
 use pg::wait::WaitEvent;
 use pg::{Report, locks, wait};
@@ -82,14 +82,24 @@ pub fn add_table(table: TableId) -> Result<(), Report> {
     publisher::add_table(table)?;
     drop_if_replaying(table)?;
     for held in held_of(table)? {
-        lock_definition(table, pg_sys::ExclusiveLock);
-        let leaf = leaf_of(table, held.partition)?;
-        make_like_parent(&leaf, REPLICA_SCHEMA, "INCLUDING INDEXES")?;
-        if !has_key(leaf.parent)? {
-            create_lookup_index(&leaf, REPLICA_SCHEMA)?;
+        // If another table's replicas are set aside, this one's are copied with them.
+        let is_there = |leaf: &Leaf| find_by_name(REPLICA_SCHEMA, &leaf.name).is_some();
+        if local::tables_of(&held)?.iter().filter(|leaf| !is_there(leaf)).count() == 1 {
+            create_table(table, held.partition)?;
         }
-        local::note_change();
     }
+    Ok(())
+}
+
+/// Creates the empty replica of one table's partition. Changes for it wait for this transaction.
+pub fn create_table(table: TableId, partition: PartitionNumber) -> Result<(), Report> {
+    lock_definition(table, pg_sys::ExclusiveLock);
+    let leaf = leaf_of(table, partition)?;
+    make_like_parent(&leaf, REPLICA_SCHEMA, "INCLUDING INDEXES")?;
+    if !has_key(leaf.parent)? {
+        create_lookup_index(&leaf, REPLICA_SCHEMA)?;
+    }
+    local::note_change();
     Ok(())
 }
 

@@ -31,8 +31,8 @@ const FOLLOWED: &[&str] = &[
     "DROP TABLE short",
 ];
 
-/// Replicas are equal afterwards, one way or the other.
-const MADE_ANEW: &[&str] = &[
+/// Changes that replicas cannot follow.
+const NOT_FOLLOWED: &[&str] = &[
     "ALTER TABLE t ADD luck float8 DEFAULT random()",
     "UPDATE t SET v = 0; ALTER TABLE t ADD other int DEFAULT 1",
     "SET bytea_output = escape; ALTER TABLE t ALTER raw TYPE text",
@@ -132,7 +132,8 @@ fn replicas_get_the_old_rows_first_or_are_rebuilt() -> anyhow::Result<()> {
     source.run(
         "ALTER TABLE t ADD raw bytea DEFAULT 'a'; INSERT INTO t SELECT generate_series(1001, 1020)",
     )?;
-    for statement in MADE_ANEW {
+    source.run("SET shardman.copy_replicas = off")?;
+    for statement in NOT_FOLLOWED {
         source.run(statement)?;
         holder.run("UPDATE t SET v = 2 WHERE id > 1010")?;
         have_replicas(&all).and_then(|()| are_equal(&all)).context(*statement)?;

@@ -4,6 +4,7 @@ mod altered_replicas;
 mod backups;
 mod bank;
 mod checked_rows;
+mod copied_replicas;
 mod copies;
 mod credential;
 mod empty_nodes;

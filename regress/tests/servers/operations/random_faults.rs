@@ -26,6 +26,9 @@ enum Work {
     Rebalance,
     Move,
     AlterTable,
+    /// A change that has the replicas copied.
+    RewriteTable,
+    CreateTable,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +42,10 @@ enum Fault {
     PromotedStandby,
 }
 
-const WORK: [Work; 4] = [Work::Nothing, Work::Rebalance, Work::Move, Work::AlterTable];
+const WORK: [Work; 6] = {
+    use Work::*;
+    [Nothing, Rebalance, Move, AlterTable, RewriteTable, CreateTable]
+};
 const FAULTS: [Fault; 9] = {
     use Fault::*;
     [Crash, Crash, Restart, Freeze, Freeze, Cut, LostDisk, LostStandby, PromotedStandby]
@@ -85,6 +91,14 @@ impl Round {
             Work::AlterTable => {
                 admin.run(&format!("SET lock_timeout = 0; ALTER TABLE person ADD c{number} int DEFAULT 1"))
             }
+            Work::RewriteTable => admin.run(&format!(
+                "SET lock_timeout = 0; ALTER TABLE person ADD c{number} float8 DEFAULT random()"
+            )),
+            Work::CreateTable => admin.run(
+                "SET lock_timeout = 0; DROP TABLE IF EXISTS fresh;
+                 CREATE TABLE fresh (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3, replicas = 1);
+                 INSERT INTO fresh SELECT generate_series(1, 30)",
+            ),
         }
     }
 
