@@ -35,6 +35,7 @@ pub mod sharding;
 pub mod sizing;
 pub mod sql_text;
 pub mod standby_sync;
+pub mod supervisor;
 mod trigger_body;
 pub mod txn;
 pub mod verification;

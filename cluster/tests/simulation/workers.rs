@@ -9,10 +9,10 @@ use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{MetadataCommand, ReplicaCommand};
 use cluster::recovery::{Log, fail_over, forget_overruled_decisions, recover};
 use cluster::sharding::with_former_followers;
-use cluster::standby_sync::{Follower, Seen, Step, names_for, next_step};
+use cluster::standby_sync::{Step, names_for};
+use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
 
 use crate::executor::Time;
-use crate::postgres::Position;
 use crate::process::{Error, Process};
 use crate::world::{LEASES, Safeguard, World};
 use crate::{clients, replicas};
@@ -95,106 +95,83 @@ async fn drive_failovers(mut process: Process) -> Result<(), Error> {
     }
 }
 
-/// What the supervisor keeps between its checks, as in `pg_ext/src/ha/standby/in_sync.rs`.
-#[derive(Default)]
-struct Supervisor {
-    has_ended_clients: bool,
-    written: Position,
-    /// For each follower: since when commits wait for it, and when it last had all WAL.
-    seen: BTreeMap<NodeId, (Option<u64>, Time)>,
-    last_note: u64,
-    is_note_open: bool,
-}
-
 async fn supervise(process: Process) {
-    let mut supervisor = Supervisor { is_note_open: true, ..Supervisor::default() };
+    let mut supervisor = Supervisor::default();
     loop {
         process.sleep(TICK).await;
         if process.node().memory.has_begun {
-            supervisor.check(&process).await;
+            check_followers(&mut supervisor, &process).await;
         }
     }
 }
 
-impl Supervisor {
-    async fn check(&mut self, process: &Process) {
-        let applied = process.applied();
-        let known = applied.metadata.replica_nodes(process.id).cloned().unwrap_or_default();
-        if !self.may_act(process) {
-            return;
-        }
-        let note = match self
-            .next_step(process, &applied.metadata.in_sync_replica_nodes(process.id))
-        {
-            Step::Wait => return,
-            Step::SetNames(names) => {
-                process.step().await;
-                process.world.event(format!("node {} waits for {names:?}", process.id));
-                let is_named = |id: &&NodeId| {
-                    names.as_ref().is_some_and(|it| it.contains(&format!("\"{id}\"")))
-                };
-                return process.node().disk.named =
-                    process.world.ids.iter().filter(is_named).copied().collect();
-            }
-            Step::Note(name, is_in_sync) => (NodeId(name.parse().expect("a node id")), is_in_sync),
-        };
-        let mut in_sync = known.in_sync;
-        in_sync.retain(|node| *node != note.0);
-        in_sync.extend(note.1.then_some(note.0));
-        (self.last_note, self.is_note_open) = (self.last_note.max(known.note) + 1, true);
-        let incarnation = process.node().incarnation;
-        let command = ReplicaCommand::NoteSync { incarnation, in_sync, note: self.last_note };
-        let command = MetadataCommand::Replicas { node: process.id, command };
-        self.is_note_open = process.clone().propose(command).await.is_err();
-    }
-
-    /// Terminates the clients of a node that may have failed over. Returns false while it is too early to tell.
-    fn may_act(&mut self, process: &Process) -> bool {
-        let lease_until = process.node().memory.lease_until;
-        let is_lost = lease_until != 0 && !process.has_lease();
-        let may_be_failed_over =
-            is_lost && process.now() > lease_until + LEASES.until_failover().as_millis() as Time;
-        let had_ended = std::mem::replace(&mut self.has_ended_clients, may_be_failed_over);
-        if may_be_failed_over && !had_ended && process.world.has(Safeguard::ClientsEndFirst) {
+async fn check_followers(supervisor: &mut Supervisor, process: &Process) {
+    let applied = process.applied();
+    let known = applied.metadata.replica_nodes(process.id).cloned().unwrap_or_default();
+    match supervisor.check_lease(lease(process)) {
+        Precaution::Hold => return,
+        Precaution::TerminateClients if process.world.has(Safeguard::ClientsEndFirst) => {
             process.world.event(format!("node {} terminates its clients", process.id));
             process.node().terminate(process.now(), |_| true);
         }
-        !is_lost || may_be_failed_over
+        _ => {}
     }
+    let in_sync = applied.metadata.in_sync_replica_nodes(process.id);
+    match next_step(supervisor, process, &in_sync) {
+        Step::Wait => {}
+        Step::SetNames(names) => {
+            process.step().await;
+            process.world.event(format!("node {} waits for {names:?}", process.id));
+            let is_named =
+                |id: &&NodeId| names.as_ref().is_some_and(|it| it.contains(&format!("\"{id}\"")));
+            process.node().disk.named =
+                process.world.ids.iter().filter(is_named).copied().collect();
+        }
+        Step::Note(name, is_in_sync) => {
+            let (follower, mut in_sync) = (NodeId(name.parse().expect("a node id")), known.in_sync);
+            in_sync.retain(|node| *node != follower);
+            in_sync.extend(is_in_sync.then_some(follower));
+            let (incarnation, note) =
+                (process.node().incarnation, supervisor.begin_note(known.note));
+            let command = ReplicaCommand::NoteSync { incarnation, in_sync, note };
+            let command = MetadataCommand::Replicas { node: process.id, command };
+            if process.clone().propose(command).await.is_ok() {
+                supervisor.end_note();
+            }
+        }
+    }
+}
 
-    fn next_step(&mut self, process: &Process, in_sync: &[NodeId]) -> Step {
-        let for_decisions = with_former_followers(&process.decision_followers(), in_sync);
-        let (now, node) = (process.now(), process.node());
-        let written = node.disk.wal.len();
-        let ids = node.disk.streams.keys().chain(in_sync);
-        let names: BTreeMap<_, _> = ids.map(|id| (*id, id.to_string())).collect();
-        let follower = |(id, name)| {
-            let stream = node.disk.streams.get(id);
-            let flushed =
-                stream.and_then(|it| it.flushed).filter(|(_, at)| now < at + STREAM_TIMEOUT);
-            let (waits_since, confirmed) = self.seen.entry(*id).or_insert((None, now));
-            if flushed.is_some_and(|(flushed, _)| flushed >= self.written) {
-                *confirmed = now;
-            }
-            let is_waited_for = flushed.is_some() && node.disk.named.contains(id);
-            *waits_since = is_waited_for.then(|| waits_since.unwrap_or(written as u64));
-            Follower {
-                name: String::as_str(name),
-                is_wanted: stream
-                    .is_some_and(|it| !it.partitions.is_empty() || for_decisions.contains(id)),
-                is_in_sync: in_sync.contains(id),
-                has_news: false,
-                waits_since: *waits_since,
-                flushed: flushed.map(|(flushed, _)| flushed as u64),
-                silent: Duration::from_millis(now - *confirmed),
-                is_leased: false,
-            }
-        };
-        let followers: Vec<_> = names.iter().map(follower).collect();
-        self.written = written;
-        let named: Vec<_> = node.disk.named.iter().map(|id| names[id].as_str()).collect();
-        let names = &names_for(&named).unwrap_or_default();
-        let (written, is_note_open) = (written as u64, self.is_note_open);
-        next_step(&Seen { names, written, is_note_open, followers: &followers })
+fn lease(process: &Process) -> Lease {
+    let until = process.node().memory.lease_until;
+    match until != 0 && !process.has_lease() {
+        false => Lease::Held,
+        true if process.now() > until + LEASES.until_failover().as_millis() as Time => {
+            Lease::MayBeFailedOver
+        }
+        true => Lease::Lost,
     }
+}
+
+fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId]) -> Step {
+    let for_decisions = with_former_followers(&process.decision_followers(), in_sync);
+    let (now, node) = (process.now(), process.node());
+    let ids = node.disk.streams.keys().chain(in_sync);
+    let names: BTreeMap<_, _> = ids.map(|id| (*id, id.to_string())).collect();
+    let listed = |(id, name)| {
+        let stream = node.disk.streams.get(id);
+        let flushed = stream.and_then(|it| it.flushed).filter(|(_, at)| now < at + STREAM_TIMEOUT);
+        Listed {
+            name: String::as_str(name),
+            is_wanted: stream
+                .is_some_and(|it| !it.partitions.is_empty() || for_decisions.contains(id)),
+            is_in_sync: in_sync.contains(id),
+            flushed: flushed.map(|(flushed, _)| flushed as u64),
+            is_waited_for: flushed.is_some() && node.disk.named.contains(id),
+        }
+    };
+    let listed: Vec<_> = names.iter().map(listed).collect();
+    let seen = supervisor.observe(&listed, node.disk.wal.len() as u64, Duration::from_millis(now));
+    let named: Vec<_> = node.disk.named.iter().map(|id| names[id].as_str()).collect();
+    supervisor.next_step(&names_for(&named).unwrap_or_default(), &seen)
 }

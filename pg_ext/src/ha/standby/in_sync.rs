@@ -1,7 +1,6 @@
 //! The primary's side: makes commits wait for its *followers*, which are its standby and its replica nodes, and records
 //! in the metadata log which of them are in sync.
 
-use std::collections::HashMap;
 use std::ffi::CString;
 use std::time::{Duration, Instant};
 
@@ -9,7 +8,8 @@ use cluster::NodeId;
 use cluster::metadata::{
     LogVersion, MetadataCommand, Outcome, ReplicaCommand, ReplicaNodes, Standby, StandbyCommand,
 };
-use cluster::standby_sync::{Follower, Seen, Step, may_be_leased, next_step};
+use cluster::standby_sync::{Step, may_be_leased};
+use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
 use pg::transaction::in_transaction;
 use pg::{Report, compat, query, wal};
 use pgrx::prelude::*;
@@ -32,24 +32,13 @@ pub struct FollowerMonitor {
     last_check: Option<Instant>,
     interval: Duration,
     last_error: LastError,
-    /// Whether, at the last check, another server could have been promoted in this one's place.
-    is_cut_off: bool,
     was_member: bool,
-    /// The end of the flushed WAL at the last check.
-    written: u64,
-    seen: HashMap<String, SeenBefore>,
-    last_note: u64,
-    is_note_open: bool,
+    supervisor: Supervisor,
+    /// The origin of the supervisor's time.
+    begun: Instant,
     /// What the standby's library can read of the log, and when it was asked.
     reads: LogVersion,
     asked: Option<Instant>,
-}
-
-/// What earlier checks have found about one follower.
-struct SeenBefore {
-    waits_since: Option<u64>,
-    /// When the follower last had all WAL that had been written at the preceding check.
-    confirmed: Instant,
 }
 
 impl Default for FollowerMonitor {
@@ -58,13 +47,9 @@ impl Default for FollowerMonitor {
             last_check: None,
             interval: FOLLOWER_IDLE_CHECK_INTERVAL,
             last_error: LastError::default(),
-            is_cut_off: false,
             was_member: false,
-            written: 0,
-            seen: HashMap::new(),
-            last_note: 0,
-            // An earlier process may have sent a proposal whose outcome is unknown.
-            is_note_open: true,
+            supervisor: Supervisor::default(),
+            begun: Instant::now(),
             reads: LogVersion::default(),
             asked: None,
         }
@@ -92,12 +77,6 @@ impl Known {
             streams.map(|(name, is_wanted)| (name.as_str(), *is_wanted, is_in_sync(name)));
         standby.chain(streams).collect()
     }
-}
-
-/// How PostgreSQL replicates to a follower.
-struct Stream {
-    flushed: u64,
-    is_waited_for: bool,
 }
 
 impl FollowerMonitor {
@@ -131,18 +110,15 @@ impl FollowerMonitor {
             return Ok(false);
         };
         self.was_member = true;
-        let was_cut_off = self.is_cut_off;
-        self.check_cut_off();
+        let was_cut_off = self.supervisor.is_cut_off();
+        self.check_lease();
         pg::failpoint::reach(format_args!("followers-of-{}", identity.node_id));
         // No commit of the cluster's rows may be left waiting: it would be acknowledged, though the cluster lacks it.
         if (was_cut_off || !serving::is_confirmed()) && is_removed()? {
             return release_followers().map(|()| false);
         }
         let Some(known) = known(identity.node_id)? else { return Ok(false) };
-        // If the log tells of a failover, the next step releases commits that it has lost.
-        self.check_cut_off();
-        if serving::has_lost_lease() && serving::has_standby() && !self.is_cut_off {
-            // The clients are still there, so their commits must go on waiting.
+        if self.check_lease() == Precaution::Hold {
             return Ok(true);
         }
         let followers = known.followers();
@@ -154,25 +130,21 @@ impl FollowerMonitor {
         let names = unconfirmed_commits::standby_names();
         // Only flushed WAL is sent.
         let written = wal::flush_position();
-        let mut seen = Vec::with_capacity(followers.len());
-        self.seen.retain(|name, _| followers.iter().any(|(it, ..)| it == name));
-        for follower in &followers {
-            let mut follower = self.observe(*follower, written)?;
+        let listed = followers.iter().copied().map(with_stream).collect::<Result<Vec<_>, _>>()?;
+        let mut seen = self.supervisor.observe(&listed, written, self.begun.elapsed());
+        for follower in &mut seen {
             if let Some(replica_node) = replica_node_of(follower.name) {
                 follower.is_leased =
-                    replicas::watch_lease(replica_node, may_be_leased(&names, &follower));
+                    replicas::watch_lease(replica_node, may_be_leased(&names, follower));
             }
-            seen.push(follower);
         }
-        self.written = written;
         if let Some(standby) = &known.standby
             && seen.first().is_some_and(|standby| standby.flushed.is_some())
         {
             self.poll_version(standby);
             seen[0].has_news = self.reads > standby.reads;
         }
-        let is_note_open = self.is_note_open;
-        let step = next_step(&Seen { names: &names, written, is_note_open, followers: &seen });
+        let step = self.supervisor.next_step(&names, &seen);
         serving::note_follower_in_sync(
             seen.iter().any(|it| it.is_in_sync) || matches!(step, Step::Note(_, true)),
         );
@@ -190,43 +162,18 @@ impl FollowerMonitor {
         Ok(!followers.is_empty())
     }
 
-    /// Terminates the clients when this node may have been failed over: what they read could be outdated, and what they
-    /// commit could be lost.
-    fn check_cut_off(&mut self) {
-        let was_cut_off = std::mem::replace(&mut self.is_cut_off, serving::may_be_failed_over());
-        if self.is_cut_off && !was_cut_off {
+    /// Terminates the clients if this node may have been failed over since the last call.
+    fn check_lease(&mut self) -> Precaution {
+        let precaution = self.supervisor.check_lease(match serving::may_be_failed_over() {
+            true => Lease::MayBeFailedOver,
+            false if serving::has_lost_lease() && serving::has_standby() => Lease::Lost,
+            false => Lease::Held,
+        });
+        if precaution == Precaution::TerminateClients {
             log!("shardman: this node may be failed over, so its clients are disconnected");
             end_clients(false);
         }
-    }
-
-    fn observe<'a>(
-        &mut self,
-        (name, is_wanted, is_in_sync): (&'a str, bool, bool),
-        written: u64,
-    ) -> Result<Follower<'a>, Report> {
-        let stream = stream_to(name)?;
-        let new = || SeenBefore { waits_since: None, confirmed: Instant::now() };
-        let before = self.seen.entry(name.to_owned()).or_insert_with(new);
-        let flushed = stream.as_ref().map(|stream| stream.flushed);
-        if flushed.is_some_and(|flushed| flushed >= self.written) {
-            before.confirmed = Instant::now();
-        }
-        before.waits_since = match stream {
-            Some(stream) if stream.is_waited_for => before.waits_since.or(Some(written)),
-            _ => None,
-        };
-        let (waits_since, silent) = (before.waits_since, before.confirmed.elapsed());
-        Ok(Follower {
-            name,
-            is_wanted,
-            is_in_sync,
-            has_news: false,
-            waits_since,
-            flushed,
-            silent,
-            is_leased: false,
-        })
+        precaution
     }
 
     /// Asks a standby that may have an earlier version than this server what it has now. One that
@@ -249,9 +196,8 @@ impl FollowerMonitor {
         let Some(identity) = my_identity_if_any()? else { return Ok(()) };
         let (node, incarnation) = (identity.node_id, incarnation::current_incarnation());
         let noted = known.standby.as_ref().map_or(0, |standby| standby.note);
-        self.last_note = self.last_note.max(noted).max(known.replica_nodes.note) + 1;
-        self.is_note_open = true;
-        let (note, reads) = (self.last_note, self.reads);
+        let note = self.supervisor.begin_note(noted.max(known.replica_nodes.note));
+        let reads = self.reads;
         let is_standby = known.standby.as_ref().is_some_and(|standby| standby.name == name);
         let command = match replica_node_of(name).filter(|_| !is_standby) {
             Some(replica_node) => {
@@ -274,12 +220,12 @@ impl FollowerMonitor {
         };
         match log_client::ask(&Request::Propose(command))? {
             Response::Proposed { outcome: Outcome::Applied, .. } => {
-                self.is_note_open = false;
+                self.supervisor.end_note();
                 let how = if is_in_sync { "is in sync" } else { "is not in sync any more" };
                 log!("shardman: \"{name}\", which follows this node, {how}");
             }
             Response::Proposed { outcome: Outcome::Refused(refusal), .. } => {
-                self.is_note_open = false;
+                self.supervisor.end_note();
                 return Err(Report::new(
                     PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                     refusal.to_string(),
@@ -340,16 +286,20 @@ fn known(me: NodeId) -> Result<Option<Known>, Report> {
     Ok(Some(Known { standby, replica_nodes, streams }))
 }
 
-/// The state of replication to a follower; `None` unless exactly one server of this name is streaming.
-fn stream_to(name: &str) -> Result<Option<Stream>, Report> {
+/// Adds the state of replication to a follower, which has none unless exactly one server of its name is streaming.
+fn with_stream((name, is_wanted, is_in_sync): (&str, bool, bool)) -> Result<Listed<'_>, Report> {
     let rows = query::select::<(Option<i64>, Option<bool>)>(
         "SELECT (flush_lsn - '0/0'::pg_lsn)::bigint, sync_state = 'sync' FROM pg_stat_replication
          WHERE application_name = $1 AND state = 'streaming'",
         &[name.into()],
     )?;
-    let [(Some(flushed), Some(is_named))] = rows[..] else { return Ok(None) };
-    let is_waited_for = is_named && compat::do_commits_wait();
-    Ok(Some(Stream { flushed: flushed as u64, is_waited_for }))
+    let (flushed, is_waited_for) = match rows[..] {
+        [(Some(flushed), Some(is_named))] => {
+            (Some(flushed as u64), is_named && compat::do_commits_wait())
+        }
+        _ => (None, false),
+    };
+    Ok(Listed { name, is_wanted, is_in_sync, flushed, is_waited_for })
 }
 
 fn connect(standby: &Standby) -> Result<AutonomousConnection, Report> {
