@@ -17,7 +17,7 @@ use raft::{
 };
 
 use super::identity;
-use crate::timeouts::{JOB_LOG_WAIT_TIMEOUT, METADATA_REQUEST_TIMEOUT};
+use crate::timeouts::{CATALOG_APPLY_TIMEOUT, METADATA_REQUEST_TIMEOUT};
 
 /// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
@@ -246,16 +246,33 @@ pub fn propose_and_apply(command: MetadataCommand) -> Result<Outcome, Report> {
 
 /// Waits until this node has applied the log up to `index`.
 pub fn wait_until_applied(index: LogIndex) -> Result<(), Report> {
-    let mut seen = LogIndex(0);
+    let (deadline, mut seen) = (Instant::now() + CATALOG_APPLY_TIMEOUT, LogIndex(0));
     while seen < index {
-        (seen, _) = ask_log(seen, JOB_LOG_WAIT_TIMEOUT)?;
+        let Some(timeout) = deadline.checked_duration_since(Instant::now()) else {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+                "this node has not received a change of the metadata log in time",
+            )
+            .detail("The log has accepted the change.")
+            .hint("Look at shardman.raft_status, and check that the leader can reach this node."));
+        };
+        (seen, _) = ask_log(seen, timeout)?;
     }
     Ok(())
 }
 
 /// Has the log apply a command; a refusal is an error.
 pub fn propose(command: MetadataCommand) -> Result<(), Report> {
-    match propose_any(command)? {
+    accepted(propose_any(command)?)
+}
+
+/// Like [`propose`], for a change that the user may look at next: it returns when this node's views show it.
+pub fn propose_visibly(command: MetadataCommand) -> Result<(), Report> {
+    accepted(propose_and_apply(command)?)
+}
+
+fn accepted(outcome: Outcome) -> Result<(), Report> {
+    match outcome {
         Outcome::Refused(refusal) => Err(refused(&refusal)),
         _ => Ok(()),
     }

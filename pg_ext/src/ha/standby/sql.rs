@@ -15,7 +15,7 @@ use crate::catalog::{Member, registry};
 use crate::jobs::errors::unknown_node;
 use crate::node::address::Address;
 use crate::node::incarnation;
-use crate::node::log_client::{self, propose, unexpected_answer};
+use crate::node::log_client::{self, propose_visibly, unexpected_answer};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::timeouts::STANDBY_COMMAND_TIMEOUT;
 
@@ -28,7 +28,7 @@ fn add_standby(node: i32, connstr: &str) {
 #[pg_extern(sql = false)]
 fn rm_standby(node: i32) {
     let (node, command) = (node_id(node), StandbyCommand::Remove);
-    propose(MetadataCommand::Standby { node, command }).or_raise();
+    propose_visibly(MetadataCommand::Standby { node, command }).or_raise();
 }
 
 #[pg_extern(sql = false)]
@@ -141,7 +141,7 @@ fn add(node: NodeId, connstr: &str) -> Result<(), Report> {
     }
     check_names(member)?;
     let command = StandbyCommand::Add { connstr, name };
-    propose(MetadataCommand::Standby { node, command })
+    propose_visibly(MetadataCommand::Standby { node, command })
 }
 
 /// Refuses a node on which a user or another tool has set `synchronous_standby_names`.

@@ -41,10 +41,8 @@ fn set(node: Option<i32>, zone: Option<String>, standby: Option<bool>) -> Result
         )
         .hint("NULL takes a server out of its zone."));
     }
-    log_client::propose(match not_null(standby, "standby")? {
+    log_client::propose_visibly(match not_null(standby, "standby")? {
         true => MetadataCommand::Standby { node, command: StandbyCommand::SetZone { zone } },
         false => MetadataCommand::SetZone { node, zone },
-    })?;
-    // The caller's next statement sees the change.
-    log_client::confirmed_metadata().map(drop)
+    })
 }
