@@ -22,10 +22,10 @@ const COPIED: &[&str] = &[
     // The trigger writes after the copy, when the partition's node prepares.
     "INSERT INTO late VALUES (-1), (-2), (-3), (-4); ALTER TABLE bare ADD other float8 DEFAULT random()",
     "CREATE TYPE mood AS ENUM ('ok'); ALTER TABLE t ADD m mood DEFAULT 'ok'",
-    "DROP TYPE mood CASCADE",
+    "SET shardman.broadcast_ddl = on; DROP TYPE mood CASCADE",
     "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET v = 4",
     "ALTER TABLE ranged ADD luck float8 DEFAULT random()",
-    "CREATE SCHEMA gone; ALTER TABLE late SET SCHEMA gone; DROP SCHEMA gone CASCADE",
+    "SET shardman.broadcast_ddl = on; CREATE SCHEMA gone; ALTER TABLE late SET SCHEMA gone; DROP SCHEMA gone CASCADE",
 ];
 
 fn sessions(cluster: &TestCluster) -> anyhow::Result<Vec<Session>> {
