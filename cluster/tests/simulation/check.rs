@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::iter::Sum;
 use std::rc::Rc;
 
+use cluster::txn::Gid;
+
 use crate::postgres::{Partition, Row};
 use crate::process::{Error, Process};
 use crate::world::World;
@@ -17,6 +19,7 @@ pub struct History {
     fault: Option<String>,
     /// How often a follower has settled the transactions of a node without partitions.
     pub without_partitions: u64,
+    pub promoted_standbys: u64,
 }
 
 impl History {
@@ -49,6 +52,7 @@ pub struct Summary {
     pub lost_disks: u64,
     /// Failovers of nodes without partitions.
     pub without_partitions: u64,
+    pub promoted_standbys: u64,
 }
 
 impl Sum for Summary {
@@ -59,6 +63,7 @@ impl Sum for Summary {
             promotions: sum.promotions + it.promotions,
             lost_disks: sum.lost_disks + it.lost_disks,
             without_partitions: sum.without_partitions + it.without_partitions,
+            promoted_standbys: sum.promoted_standbys + it.promoted_standbys,
         })
     }
 }
@@ -87,7 +92,9 @@ pub fn trouble(world: &Rc<World>) -> Option<String> {
             let is_writing = process.node().memory.backends.values().any(|it| !it.is_worker);
             is_writing.then_some("has an open transaction")?
         };
-        Some(format!("node {id} {trouble} after healing"))
+        let prepared: Vec<_> =
+            world.node(id).disk.tables.prepared.keys().map(Gid::to_string).collect();
+        Some(format!("node {id} {trouble} after healing, with {prepared:?} prepared"))
     })
 }
 
@@ -102,6 +109,7 @@ pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String
         promotions: latest.position.0,
         lost_disks,
         without_partitions: history.without_partitions,
+        promoted_standbys: history.promoted_standbys,
         ..Summary::default()
     };
     for (row, (partitions, result)) in history.transactions.iter().enumerate() {

@@ -132,7 +132,10 @@ fn strike(world: &Rc<World>, faults: &mut Faults, id: NodeId, kind: Kind) -> Tim
                     }
                 }
                 world.executor.sleep(length).await;
-                world.start(id);
+                // The standby may have taken the server's place.
+                if !world.node(id).is_running && world.faults.borrow().lost != Some(id) {
+                    world.start(id);
+                }
             });
         }
         Kind::StalledStreams => drop(faults.stalled_streams.insert(id, now + length)),

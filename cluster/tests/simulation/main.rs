@@ -5,7 +5,7 @@
 //!
 //! Real are the protocols of `cluster::recovery`, the state machine of the metadata log, the times of leases, the
 //! supervisor's decisions and the placement of replicas. Simulated are PostgreSQL (`postgres`), Raft (`log`), the
-//! network, and the order of steps of a commit (`clients`) and of the background workers (`workers`, `replicas`).
+//! network, and the order of steps of a commit (`clients`) and of the background workers (`workers`, `replicas`, `standbys`).
 
 mod check;
 mod clients;
@@ -16,6 +16,7 @@ mod postgres;
 mod process;
 mod replicas;
 mod server;
+mod standbys;
 mod workers;
 mod world;
 
@@ -45,7 +46,11 @@ fn run_all(count: u64, nodes: Option<u32>) -> Summary {
     let work = || {
         let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
         let results = seeds.take_while(|seed| *seed < count).map(|seed| run(seed, nodes, None));
-        results.map(|result| result.unwrap_or_else(|fault| panic!("{fault}"))).sum::<Summary>()
+        let stop_all = |fault| {
+            next.store(count, Ordering::Relaxed);
+            panic!("{fault}")
+        };
+        results.map(|result| result.unwrap_or_else(stop_all)).sum::<Summary>()
     };
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -63,7 +68,7 @@ fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
     println!("{all:?}");
     // A simulation in which nothing happens proves nothing.
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
-    assert!(all.without_partitions > 0);
+    assert!(all.without_partitions > 0 && all.promoted_standbys > 0);
 }
 
 #[test]

@@ -111,6 +111,10 @@ pub struct Disk {
     pub named: Vec<NodeId>,
     pub streams: BTreeMap<NodeId, Stream>,
     pub replicas: BTreeMap<NodeId, Replicas>,
+    /// What the node's standby has, on a disk of its own.
+    pub standby: Option<Replicas>,
+    /// The last incarnation of the server that this one has replaced.
+    pub forgotten: u64,
     /// The entries of the metadata log that the node has applied, and that its catalogue shows.
     pub applied: usize,
     pub catalog: usize,

@@ -161,7 +161,6 @@ pub fn apply_promotions(process: &Process) -> Result<(), Error> {
         }
         for partition in moved() {
             let disk = &mut node.disk;
-            disk.tables.rows.remove(&partition);
             disk.streams
                 .values_mut()
                 .for_each(|stream| stream.partitions.retain(|it| *it != partition));
@@ -171,8 +170,12 @@ pub fn apply_promotions(process: &Process) -> Result<(), Error> {
                 .and_then(|it| it.tables.rows.remove(&partition));
             disk.replicas
                 .retain(|source, it| *source != before[partition] || !it.tables.rows.is_empty());
-            if after[partition] == process.id {
-                disk.tables.rows.insert(partition, replica.expect("the promoted replica"));
+            let rows =
+                (after[partition] == process.id).then(|| replica.expect("the promoted replica"));
+            let standby = disk.standby.iter_mut().map(|standby| &mut standby.tables);
+            for tables in standby.chain([&mut disk.tables]) {
+                tables.rows.remove(&partition);
+                tables.rows.extend(rows.clone().map(|rows| (partition, rows)));
             }
         }
         node.disk.catalog += 1;

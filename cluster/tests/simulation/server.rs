@@ -88,8 +88,8 @@ impl Server for Process {
         Ok(self.node().memory.has_begun)
     }
 
-    fn is_forgotten(&self, _: Incarnation) -> bool {
-        false
+    fn is_forgotten(&self, incarnation: Incarnation) -> bool {
+        incarnation.0 <= self.node().disk.forgotten
     }
 
     fn log(&self, message: &str) {
@@ -108,7 +108,8 @@ impl Server for Process {
         let node = self.node();
         let state = CoordinatorState {
             incarnation: node.incarnation,
-            remembers_incarnation: true,
+            remembers_incarnation: of.incarnation.0 > node.disk.forgotten
+                || self.world.has(Safeguard::StandbyInherits),
             next_xid: node.memory.last_xid + 1,
             is_running: node.memory.backends.contains_key(&of.xid),
         };

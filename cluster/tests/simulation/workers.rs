@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
-use cluster::metadata::{MetadataCommand, ReplicaCommand};
+use cluster::metadata::{LogVersion, MetadataCommand, ReplicaCommand, StandbyCommand};
 use cluster::recovery::{Log, fail_over, forget_overruled_decisions, recover};
 use cluster::sharding::with_former_followers;
 use cluster::standby_sync::{Step, names_for};
@@ -14,6 +14,7 @@ use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
 
 use crate::executor::Time;
 use crate::process::{Error, Process};
+use crate::standbys::STANDBY;
 use crate::world::{LEASES, Safeguard, World};
 use crate::{clients, replicas};
 
@@ -116,25 +117,42 @@ async fn check_followers(supervisor: &mut Supervisor, process: &Process) {
         }
         _ => {}
     }
-    let in_sync = applied.metadata.in_sync_replica_nodes(process.id);
+    let mut in_sync = applied.metadata.in_sync_replica_nodes(process.id);
+    in_sync.extend(applied.metadata.has_standby_in_sync(process.id).then_some(STANDBY));
     match next_step(supervisor, process, &in_sync) {
         Step::Wait => {}
+        Step::Disconnect(_) => unreachable!("simulated WAL senders follow the setting at once"),
         Step::SetNames(names) => {
             process.step().await;
             process.world.event(format!("node {} waits for {names:?}", process.id));
             let is_named =
                 |id: &&NodeId| names.as_ref().is_some_and(|it| it.contains(&format!("\"{id}\"")));
-            process.node().disk.named =
-                process.world.ids.iter().filter(is_named).copied().collect();
+            process.node().disk.named = [&STANDBY]
+                .into_iter()
+                .chain(&process.world.ids)
+                .filter(is_named)
+                .copied()
+                .collect();
         }
         Step::Note(name, is_in_sync) => {
-            let (follower, mut in_sync) = (NodeId(name.parse().expect("a node id")), known.in_sync);
-            in_sync.retain(|node| *node != follower);
-            in_sync.extend(is_in_sync.then_some(follower));
-            let (incarnation, note) =
-                (process.node().incarnation, supervisor.begin_note(known.note));
-            let command = ReplicaCommand::NoteSync { incarnation, in_sync, note };
-            let command = MetadataCommand::Replicas { node: process.id, command };
+            let (node, incarnation) = (process.id, process.node().incarnation);
+            let noted = applied.metadata.standby_of(node).map_or(0, |standby| standby.note);
+            let note = supervisor.begin_note(noted.max(known.note));
+            let command = match NodeId(name.parse().expect("a node id")) {
+                STANDBY => {
+                    let reads = LogVersion::OURS;
+                    let command =
+                        StandbyCommand::NoteSync { incarnation, name, is_in_sync, note, reads };
+                    MetadataCommand::Standby { node, command }
+                }
+                follower => {
+                    let mut in_sync = known.in_sync;
+                    in_sync.retain(|node| *node != follower);
+                    in_sync.extend(is_in_sync.then_some(follower));
+                    let command = ReplicaCommand::NoteSync { incarnation, in_sync, note };
+                    MetadataCommand::Replicas { node, command }
+                }
+            };
             if process.clone().propose(command).await.is_ok() {
                 supervisor.end_note();
             }
@@ -155,6 +173,7 @@ fn lease(process: &Process) -> Lease {
 
 fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId]) -> Step {
     let for_decisions = with_former_followers(&process.decision_followers(), in_sync);
+    let is_kept = |id: &NodeId| *id == STANDBY || for_decisions.contains(id);
     let (now, node) = (process.now(), process.node());
     let ids = node.disk.streams.keys().chain(in_sync);
     let names: BTreeMap<_, _> = ids.map(|id| (*id, id.to_string())).collect();
@@ -163,8 +182,7 @@ fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId])
         let flushed = stream.and_then(|it| it.flushed).filter(|(_, at)| now < at + STREAM_TIMEOUT);
         Listed {
             name: String::as_str(name),
-            is_wanted: stream
-                .is_some_and(|it| !it.partitions.is_empty() || for_decisions.contains(id)),
+            is_wanted: stream.is_some_and(|it| !it.partitions.is_empty() || is_kept(id)),
             is_in_sync: in_sync.contains(id),
             flushed: flushed.map(|(flushed, _)| flushed as u64),
             is_waited_for: flushed.is_some() && node.disk.named.contains(id),
@@ -172,6 +190,7 @@ fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId])
     };
     let listed: Vec<_> = names.iter().map(listed).collect();
     let seen = supervisor.observe(&listed, node.disk.wal.len() as u64, Duration::from_millis(now));
-    let named: Vec<_> = node.disk.named.iter().map(|id| names[id].as_str()).collect();
+    let named: Vec<_> = node.disk.named.iter().map(NodeId::to_string).collect();
+    let named: Vec<_> = named.iter().map(String::as_str).collect();
     supervisor.next_step(&names_for(&named).unwrap_or_default(), &seen)
 }

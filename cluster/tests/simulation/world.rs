@@ -13,7 +13,7 @@ use crate::executor::{Executor, Time, Turn};
 use crate::faults::{self, Faults};
 use crate::log::{self, Raft};
 use crate::postgres::Node;
-use crate::workers;
+use crate::{standbys, workers};
 
 pub const LEASES: Leases = Leases { node_timeout: Duration::from_secs(10), setting: None };
 /// How long clients work and faults happen.
@@ -40,10 +40,12 @@ pub enum Safeguard {
     PromiseBinds,
     /// A node deletes the decision rows that its failover has overruled before it returns.
     OverruledRowsAreDeleted,
+    /// A promoted standby answers for the incarnations of its primary.
+    StandbyInherits,
 }
 
 impl Safeguard {
-    pub const ALL: [Safeguard; 8] = [
+    pub const ALL: [Safeguard; 9] = [
         Safeguard::LeaseExpiresFirst,
         Safeguard::ClientsEndFirst,
         Safeguard::SilenceAfterTermination,
@@ -52,6 +54,7 @@ impl Safeguard {
         Safeguard::RecoveryWaitsForFollowers,
         Safeguard::PromiseBinds,
         Safeguard::OverruledRowsAreDeleted,
+        Safeguard::StandbyInherits,
     ];
 }
 
@@ -96,6 +99,10 @@ impl World {
     }
 
     pub fn run(self: &Rc<World>) -> Result<Summary, String> {
+        if self.executor.one_in(3) {
+            let with_standby = self.ids.iter().filter(|_| self.executor.one_in(2));
+            with_standby.for_each(|id| standbys::add(self, *id));
+        }
         self.ids.iter().for_each(|id| self.start(*id));
         self.executor.spawn(None, log::lead(self.clone()));
         self.executor.spawn(None, faults::cause(self.clone()));

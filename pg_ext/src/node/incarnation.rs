@@ -19,6 +19,8 @@ use super::serving;
 
 const FILE: &str = "lives";
 const DRAWN_FILE: &str = "drawn_life";
+/// Has a line for each promotion of a standby in sync: the first incarnation that it has inherited, and its own.
+const INHERITED_FILE: &str = "inherited_lives";
 /// Begins a line that says before which incarnation the directory may have been another server's.
 const FORGOTTEN: &str = "before ";
 
@@ -95,9 +97,31 @@ pub fn forget_earlier() -> io::Result<()> {
 
 /// Whether an incarnation precedes the last [`forget_earlier`].
 pub fn is_forgotten(incarnation: Incarnation) -> io::Result<bool> {
+    Ok(incarnation.0 < forgotten_before()?)
+}
+
+/// The incarnation of the last [`forget_earlier`], or 0.
+fn forgotten_before() -> io::Result<u64> {
     let text = std::fs::read_to_string(folder().join(FILE))?;
     let ends = text.lines().filter_map(|line| line.strip_prefix(FORGOTTEN)?.parse().ok());
-    Ok(ends.max().is_some_and(|end: u64| incarnation.0 < end))
+    Ok(ends.max().unwrap_or(0))
+}
+
+/// Records that the log promotes this standby, in incarnation `own`, because it is in sync. It thus has every decision
+/// that its primary has acted on, except those that the primary had forgotten itself.
+pub fn inherit_earlier(own: Incarnation) -> io::Result<()> {
+    let earlier = read_if_present(folder().join(INHERITED_FILE))?.unwrap_or_default();
+    write_whole(INHERITED_FILE, &format!("{earlier}{} {}\n", forgotten_before()?, own.0))
+}
+
+/// Whether this data directory has the decisions of an incarnation through [`inherit_earlier`].
+pub fn is_inherited(incarnation: Incarnation) -> io::Result<bool> {
+    let text = read_if_present(folder().join(INHERITED_FILE))?.unwrap_or_default();
+    let range = |line: &str| {
+        let (first, end) = line.split_once(' ')?;
+        Some(first.parse::<u64>().ok()?..end.parse().ok()?)
+    };
+    Ok(text.lines().filter_map(range).any(|range| range.contains(&incarnation.0)))
 }
 
 /// Whether this data directory has had `incarnation`.

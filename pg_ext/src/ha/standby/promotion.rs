@@ -73,9 +73,11 @@ impl Candidate {
         let incarnation = incarnation::draw_incarnation().map_err(incarnation_file_error)?;
         let is_given: bool = session.call("take_place", &[&node, &name, &incarnation.0])?.one()?;
         self.tried = turn;
-        if !is_given {
-            incarnation::forget_drawn_incarnation().map_err(incarnation_file_error)?;
+        match is_given {
+            true => incarnation::inherit_earlier(incarnation),
+            false => incarnation::forget_drawn_incarnation(),
         }
+        .map_err(incarnation_file_error)?;
         Ok(is_given)
     }
 }

@@ -1,12 +1,14 @@
 //! What this server can tell of a transaction from its own state.
 
-use cluster::txn::{CoordinatorState, Gid, LocalOutcome, TransactionName, local_outcome};
+use cluster::txn::{
+    CoordinatorState, Gid, Incarnation, LocalOutcome, TransactionName, local_outcome,
+};
 use pg::Report;
 use pgrx::prelude::*;
 use raft::{RaftState, Request, Response};
 
 use crate::catalog::queries;
-use crate::node::incarnation::{current_incarnation, is_remembered};
+use crate::node::incarnation::{current_incarnation, is_inherited, is_remembered};
 use crate::node::{log_client, serving};
 
 /// What became of a transaction that this node coordinates.
@@ -17,7 +19,7 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
     }
     let incarnation = current_incarnation();
     let remembers_incarnation = transaction.incarnation == incarnation
-        || is_remembered(transaction.incarnation).map_err(|error| {
+        || has_decisions_of(transaction.incarnation).map_err(|error| {
             Report::new(
                 PgSqlErrorCode::ERRCODE_IO_ERROR,
                 "could not read this server's incarnations",
@@ -35,6 +37,10 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
     };
     let state = CoordinatorState { incarnation, remembers_incarnation, next_xid, is_running };
     Ok(local_outcome(transaction, state))
+}
+
+fn has_decisions_of(incarnation: Incarnation) -> std::io::Result<bool> {
+    Ok(is_remembered(incarnation)? || is_inherited(incarnation)?)
 }
 
 /// Whether the cluster has recognised this data directory as its node's.

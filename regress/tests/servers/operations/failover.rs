@@ -4,10 +4,13 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::ensure;
-use regress::{ORDINARY_ROLE, Session, TestCluster, eventually, poll_slowly};
+use regress::{
+    Failpoint, ORDINARY_ROLE, Session, TestCluster, eventually, key_on_node, poll_slowly,
+};
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::{Server, stop};
+use crate::waiting::until;
 
 #[test]
 fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
@@ -217,6 +220,48 @@ fn standbys_take_over_again_and_again() -> anyhow::Result<()> {
         addresses[victim] = standby.connstr();
         admins[victim] = standby.superuser_connstr();
         servers[victim] = Some(standby);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_promoted_standby_ends_its_primarys_transactions_while_a_participant_is_down()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(5)?;
+    let client = bank(&cluster)?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(1), 6)?;
+    let keys = [key_on_node(&cluster, "account", 2)?, key_on_node(&cluster, "account", 3)?];
+    client.run(&format!(
+        "BEGIN; DELETE FROM account WHERE id = ANY (ARRAY{keys:?});
+         INSERT INTO account VALUES ({}, 7), ({}, 7)",
+        keys[0], keys[1]
+    ))?;
+    let failpoint = Failpoint::arm(&cluster, "commit-prepared")?;
+    let commit = std::thread::spawn(move || client.run("COMMIT"));
+    let _backend = failpoint.reached()?;
+    let two = cluster.superuser(2)?;
+    ensure!(two.integer("SELECT count(*) FROM pg_prepared_xacts")? == 1);
+    cluster.on_node("kill", 3)?;
+    cluster.on_node("kill", 1)?;
+    ensure!(commit.join().expect("no panic").is_err());
+    until(&two, "count(*) = 0 FROM pg_prepared_xacts")?;
+    until(&two, &format!("count(*) = 0 FROM account WHERE id = {} AND balance = 7", keys[0]))
+}
+
+#[test]
+fn a_node_shows_the_standby_that_it_has_just_added_or_removed() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let add = format!("SELECT shardman.add_standby(3, '{}')", standby.superuser_connstr());
+    for node in (1..=3).cycle().take(30) {
+        let admin = cluster.superuser(node)?;
+        let count = "SELECT count(*) FROM shardman.standbys";
+        admin.run(&add)?;
+        ensure!(admin.integer(count)? == 1, "node {node} lacks the standby");
+        let left = admin.integer(&format!(
+            "SELECT ({count} WHERE removed IS NOT NULL) FROM CAST(shardman.rm_standby(3) AS text) AS removed"
+        ))?;
+        ensure!(left == 0, "node {node} still shows the standby");
     }
     Ok(())
 }
