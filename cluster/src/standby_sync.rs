@@ -72,6 +72,9 @@ pub enum Step {
     SetNames(Option<String>),
     /// Record in the log that this follower is in sync, or not in sync.
     Note(String, bool),
+    /// Terminate this follower's WAL sender. Commits still wait for it, because it reads no new settings while it waits
+    /// for a lock, which one of these commits may hold.
+    Disconnect(String),
 }
 
 /// The value of `synchronous_standby_names` that has commits wait for all followers of these names;
@@ -132,8 +135,14 @@ pub fn next_step(seen: &Seen) -> Step {
     if *names != wanted {
         return Step::SetNames(names_for(&wanted));
     }
+    let is_stuck =
+        |it: &&Follower| !is_named(it) && it.waits_since.is_some() && it.silent > SILENCE_TIMEOUT;
+    if let Some(follower) = seen.followers.iter().find(is_stuck) {
+        return Step::Disconnect(follower.name.to_owned());
+    }
     let caught_up = seen.followers.iter().find(|it| {
         !it.is_in_sync
+            && is_named(it)
             && it.waits_since.zip(it.flushed).is_some_and(|(since, flushed)| flushed >= since)
     });
     caught_up.map_or(Step::Wait, |follower| note(follower, true))
@@ -256,5 +265,24 @@ mod tests {
             let value = names_for(&names).expect("there are some");
             assert_eq!(names_in(&value).expect("ours"), names);
         }
+    }
+
+    #[test]
+    fn a_sender_that_has_missed_the_setting_is_disconnected_and_not_in_sync() {
+        let step = |silent| {
+            let stuck = Follower {
+                name: "a",
+                is_wanted: false,
+                is_in_sync: false,
+                has_news: false,
+                waits_since: Some(1),
+                flushed: Some(5),
+                silent: Duration::from_secs(silent),
+                is_leased: false,
+            };
+            next_step(&Seen { names: "", written: 9, is_note_open: false, followers: &[stuck] })
+        };
+        assert_eq!(step(1), Step::Wait);
+        assert_eq!(step(4), Step::Disconnect("a".into()));
     }
 }

@@ -317,7 +317,8 @@ impl Protocol {
             is_note_open: false,
             followers: &[follower],
         }) {
-            Step::Wait => {}
+            // The model's WAL sender follows the setting at once.
+            Step::Wait | Step::Disconnect(_) => {}
             Step::SetNames(names) => world.waits_since = names.map(|_| written),
             Step::Note(_, is_in_sync) => {
                 let note = world.log.0.replica_nodes(COORDINATOR)?.note + 1;

@@ -151,6 +151,7 @@ impl FollowerMonitor {
         match step {
             Step::Wait => {}
             Step::SetNames(names) => set_names(names.as_deref())?,
+            Step::Disconnect(name) => disconnect(&name)?,
             Step::Note(name, is_in_sync) => {
                 let standby = known.standby.as_ref().filter(|it| it.name == name && !it.is_in_sync);
                 if let Some(standby) = standby.filter(|_| is_in_sync) {
@@ -300,6 +301,13 @@ fn with_stream((name, is_wanted, is_in_sync): (&str, bool, bool)) -> Result<List
         _ => (None, false),
     };
     Ok(Listed { name, is_wanted, is_in_sync, flushed, is_waited_for })
+}
+
+fn disconnect(name: &str) -> Result<(), Report> {
+    log!("shardman: disconnecting \"{name}\", for which commits wait although it is not in sync");
+    let sql =
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = $1";
+    query::update(sql, &[name.into()])
 }
 
 fn connect(standby: &Standby) -> Result<AutonomousConnection, Report> {

@@ -293,3 +293,28 @@ fn background_workers_that_are_terminated_start_again() -> anyhow::Result<()> {
     assert_eq!(admin.integer(&format!("SELECT count(*) FROM {TABLE}"))?, 1);
     Ok(())
 }
+
+#[test]
+fn a_commit_ends_although_one_of_two_senders_waits_for_its_lock() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let admins = (1..=3).map(|node| cluster.superuser(node)).collect::<anyhow::Result<Vec<_>>>()?;
+    let all = Vec::from_iter(&admins);
+    // Both other nodes follow each node, and one of them gets values of the type.
+    all[0].run(
+        "CREATE TYPE pair AS (a int, b int);
+         CREATE TABLE twice (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3, replicas = 2);
+         CREATE TABLE once (id int PRIMARY KEY, p pair) WITH (distributed_by = 'id', num_parts = 3, replicas = 1)",
+    )?;
+    have_replicas(&all)?;
+    let session = cluster.superuser(1)?;
+    let commit = std::thread::spawn(move || {
+        session.run(
+            "BEGIN; INSERT INTO once SELECT i, (i, i)::pair FROM generate_series(1, 30) AS i;
+             ALTER TYPE pair ADD ATTRIBUTE c int; COMMIT",
+        )
+    });
+    eventually("the commit ends", BOUND, || Ok(commit.is_finished().then_some(())))?;
+    commit.join().expect("no panic")?;
+    have_replicas(&all)?;
+    are_equal(&all)
+}
