@@ -161,6 +161,22 @@ pub fn is_read_only() -> bool {
     unsafe { pg_sys::XactReadOnly }
 }
 
+/// Runs `work`, which completes earlier changes, although the transaction may have been made READ ONLY since.
+#[allow(unsafe_code)]
+pub fn ignoring_read_only<R>(work: impl FnOnce() -> R) -> R {
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            // SAFETY: a plain variable of this process.
+            unsafe { pg_sys::XactReadOnly = self.0 };
+        }
+    }
+    let _restore = Restore(is_read_only());
+    // SAFETY: a plain variable of this process.
+    unsafe { pg_sys::XactReadOnly = false };
+    work()
+}
+
 /// The id of the top transaction; invalid if it has none yet.
 #[allow(unsafe_code)]
 pub fn xid_if_any() -> pg_sys::TransactionId {

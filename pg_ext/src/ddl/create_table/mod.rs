@@ -227,10 +227,10 @@ impl CreatedTable {
 
     /// Sets the number of replicas of the table's group to the requested or default one.
     pub fn keep_replicas(&self, group: TableId) -> Result<(), Report> {
-        if self.root.is_none() {
+        let is_new = self.root.as_ref().is_none_or(|root| root.is_new);
+        if is_new {
             replicas::note_created(group);
         }
-        let is_new = self.root.as_ref().is_none_or(|root| root.is_new);
         let by_default = || Some(settings::replicas()).filter(|it| *it > 0 && is_new);
         match self.distribution.replicas {
             Some(count @ 1..) => replicas::set_group_level(group, count),

@@ -11,7 +11,7 @@ use pg::Report;
 use pg::json::{read_answer, to_json};
 use pg::relation::printed_name;
 use pg::session::is_background_worker;
-use pg::transaction::in_subtransaction;
+use pg::transaction::{ignoring_read_only, in_subtransaction};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pgrx::prelude::*;
 use serde::de::DeserializeOwned;
@@ -93,7 +93,7 @@ pub unsafe fn copy_before_commit(event: pg_sys::XactEvent::Type) {
         pg::callback(|| {
             for (group, reason) in GROUPS.with_current(std::mem::take) {
                 pg_sys::PushActiveSnapshot(pg_sys::GetTransactionSnapshot());
-                copy_or_drop(group, reason)?;
+                ignoring_read_only(|| copy_or_drop(group, reason))?;
                 pg_sys::PopActiveSnapshot();
             }
             Ok(())

@@ -24,7 +24,7 @@ const COPIED: &[&str] = &[
     "CREATE TYPE mood AS ENUM ('ok'); ALTER TABLE t ADD m mood DEFAULT 'ok'",
     "SET shardman.broadcast_ddl = on; DROP TYPE mood CASCADE",
     "ALTER TABLE t DROP CONSTRAINT t_pkey; UPDATE t SET v = 4",
-    "ALTER TABLE ranged ADD luck float8 DEFAULT random()",
+    "BEGIN; ALTER TABLE ranged ADD luck float8 DEFAULT random(); SET TRANSACTION READ ONLY; SELECT count(*) FROM t; COMMIT",
     "SET shardman.broadcast_ddl = on; CREATE SCHEMA gone; ALTER TABLE late SET SCHEMA gone; DROP SCHEMA gone CASCADE",
 ];
 
@@ -105,6 +105,19 @@ fn a_node_may_be_lost_right_after_a_table_was_created() -> anyhow::Result<()> {
          INSERT INTO u SELECT i, i FROM generate_series(1, 60) AS i",
         "SELECT * FROM u ORDER BY id",
     )
+}
+
+#[test]
+fn the_first_table_of_a_distributed_schema_has_its_replica_at_once() -> anyhow::Result<()> {
+    let (_cluster, owner) = cluster()?;
+    owner.run(
+        "SET shardman.replicas = 1; CREATE SCHEMA d; SELECT shardman.distribute_schema('d')",
+    )?;
+    let built = builds(&owner)?;
+    owner.run("CREATE TABLE d.a (id int PRIMARY KEY)")?;
+    let in_sync = "SELECT count(*) FROM shardman.replicas WHERE rel = 'd.a'::regclass AND in_sync";
+    assert_eq!((owner.integer(in_sync)?, builds(&owner)?), (1, built));
+    Ok(())
 }
 
 #[test]
