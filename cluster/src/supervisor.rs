@@ -13,8 +13,8 @@ pub enum Lease {
     Held,
     /// It has expired, too recently for a failover to have begun.
     Lost,
-    /// It has expired so long ago that a follower may have been promoted.
-    MayBeFailedOver,
+    /// It has expired so long ago that a follower may have been promoted. The number tells this expiry from others.
+    MayBeFailedOver(u64),
 }
 
 /// What the supervisor has to do before it looks at the followers.
@@ -54,7 +54,8 @@ struct SeenBefore {
 /// The state of one supervisor process.
 #[derive(Debug, Default)]
 pub struct Supervisor {
-    has_terminated_clients: bool,
+    /// The expiry for which the clients were terminated, if the last check has found it.
+    terminated_for: Option<u64>,
     /// The end of the flushed WAL at the last check.
     written: u64,
     seen: BTreeMap<String, SeenBefore>,
@@ -66,17 +67,19 @@ pub struct Supervisor {
 impl Supervisor {
     /// To be called after the log was read, which may show a failover, and before each step.
     pub fn check_lease(&mut self, lease: Lease) -> Precaution {
-        let is_cut_off = lease == Lease::MayBeFailedOver;
-        match (lease, std::mem::replace(&mut self.has_terminated_clients, is_cut_off)) {
-            (Lease::Lost, _) => Precaution::Hold,
-            (Lease::MayBeFailedOver, false) => Precaution::TerminateClients,
+        // The node may have had a lease between two checks, and new clients with it.
+        let expiry = if let Lease::MayBeFailedOver(expiry) = lease { Some(expiry) } else { None };
+        let is_new = std::mem::replace(&mut self.terminated_for, expiry) != expiry;
+        match lease {
+            Lease::Lost => Precaution::Hold,
+            Lease::MayBeFailedOver(_) if is_new => Precaution::TerminateClients,
             _ => Precaution::None,
         }
     }
 
     /// Whether the node may have failed over at the last check of its lease.
     pub fn is_cut_off(&self) -> bool {
-        self.has_terminated_clients
+        self.terminated_for.is_some()
     }
 
     /// Adds what earlier checks have found to the `listed` followers. `written` is the end of the flushed WAL, read
@@ -137,7 +140,8 @@ mod tests {
     fn clients_are_terminated_once_in_each_outage_and_before_any_step() {
         let mut supervisor = Supervisor::default();
         for _ in 0..2 {
-            let leases = [Lease::Held, Lease::Lost, Lease::MayBeFailedOver, Lease::MayBeFailedOver];
+            let leases =
+                [Lease::Held, Lease::Lost, Lease::MayBeFailedOver(1), Lease::MayBeFailedOver(1)];
             assert_eq!(
                 leases.map(|lease| supervisor.check_lease(lease)),
                 [
@@ -148,6 +152,14 @@ mod tests {
                 ]
             );
         }
+    }
+
+    #[test]
+    fn clients_are_terminated_again_after_a_lease_that_no_check_has_seen() {
+        let mut supervisor = Supervisor::default();
+        let precautions =
+            [1, 2].map(|expiry| supervisor.check_lease(Lease::MayBeFailedOver(expiry)));
+        assert_eq!(precautions, [Precaution::TerminateClients; 2]);
     }
 
     #[test]

@@ -165,7 +165,7 @@ fn lease(process: &Process) -> Lease {
     match until != 0 && !process.has_lease() {
         false => Lease::Held,
         true if process.now() > until + LEASES.until_failover().as_millis() as Time => {
-            Lease::MayBeFailedOver
+            Lease::MayBeFailedOver(until)
         }
         true => Lease::Lost,
     }

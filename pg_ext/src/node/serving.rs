@@ -222,22 +222,27 @@ pub fn has_standby() -> bool {
 
 /// Whether clients are fenced because the log may soon promote this node's standby.
 pub fn is_cut_off() -> bool {
-    is_without_lease_for(Leases::until_fenced)
+    expiry_older_than(Leases::until_fenced).is_some()
 }
 
 /// Whether this node has been cut off for so long that the log may have begun its failover.
 pub fn may_be_failed_over() -> bool {
-    is_without_lease_for(Leases::until_failover)
+    cut_off_since().is_some()
 }
 
-fn is_without_lease_for(time: fn(Leases) -> Duration) -> bool {
+/// When the lease has expired, if this node [may be failed over](may_be_failed_over).
+pub fn cut_off_since() -> Option<u64> {
+    expiry_older_than(Leases::until_failover)
+}
+
+fn expiry_older_than(time: fn(Leases) -> Duration) -> Option<u64> {
     let until = state().lease_until.load(Ordering::Acquire);
     if !has_standby() || until == 0 || until == NEVER {
-        return false;
+        return None;
     }
     let leases =
         Leases { node_timeout: settings::node_timeout(), setting: settings::lease_timeout() };
-    clock::now() > until.saturating_add(time(leases).as_millis() as u64)
+    (clock::now() > until.saturating_add(time(leases).as_millis() as u64)).then_some(until)
 }
 
 /// Waits while this node is cut off, unless that has lasted longer than an election of a leader takes.
@@ -544,15 +549,17 @@ pub fn wait_until_served() -> Result<(), Report> {
     };
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "this node does not serve sharded and replicated tables yet",
+        NOT_SERVING_YET,
     )
     .detail(why)
     .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
 }
 
+const NOT_SERVING_YET: &str = "this node does not serve sharded and replicated tables yet";
+
 /// Whether an error's message is that of [`wait_until_served`], on this node or another.
 pub fn is_refusal(message: &[u8]) -> bool {
-    message == b"this node does not serve sharded and replicated tables yet"
+    message == NOT_SERVING_YET.as_bytes()
 }
 
 /// The shared memory behind [`state`].

@@ -165,10 +165,10 @@ impl FollowerMonitor {
 
     /// Terminates the clients if this node may have been failed over since the last call.
     fn check_lease(&mut self) -> Precaution {
-        let precaution = self.supervisor.check_lease(match serving::may_be_failed_over() {
-            true => Lease::MayBeFailedOver,
-            false if serving::has_lost_lease() && serving::has_standby() => Lease::Lost,
-            false => Lease::Held,
+        let precaution = self.supervisor.check_lease(match serving::cut_off_since() {
+            Some(expiry) => Lease::MayBeFailedOver(expiry),
+            None if serving::has_lost_lease() && serving::has_standby() => Lease::Lost,
+            None => Lease::Held,
         });
         if precaution == Precaution::TerminateClients {
             log!("shardman: this node may be failed over, so its clients are disconnected");
