@@ -6,6 +6,7 @@
 
 pub mod advisory;
 pub mod coming_from;
+pub mod commit;
 pub mod conninfo;
 pub mod ddl;
 pub mod ddl_log;
@@ -22,6 +23,7 @@ mod log_limits;
 pub mod metadata;
 #[cfg(test)]
 mod parser_properties;
+pub mod protocol;
 pub mod rebalance;
 pub mod recovery;
 pub mod redistribution;

@@ -3,12 +3,13 @@
 //! Time is virtual, one thread runs everything and all chance comes from the seed, so the same seed gives the same run.
 //! `CLUSTER_SEED=n` runs one and prints its events, and `CLUSTER_SEEDS=n` runs that many.
 //!
-//! Real are the protocols of `cluster::recovery`, the state machine of the metadata log, the times of leases, the
-//! supervisor's decisions and the placement of replicas. Simulated are PostgreSQL (`postgres`), Raft (`log`), the
-//! network, and the order of steps of a commit (`clients`) and of the background workers (`workers`, `replicas`, `standbys`).
+//! Real are the protocols of `cluster::commit` and `cluster::recovery`, the state machine of the metadata log, the times
+//! of leases, the supervisor's decisions and the placement of replicas. Simulated are PostgreSQL (`postgres`), Raft
+//! (`log`), the network, and the order of steps of the background workers (`workers`, `replicas`, `standbys`).
 
 mod check;
 mod clients;
+mod coordinator;
 mod executor;
 mod faults;
 mod log;

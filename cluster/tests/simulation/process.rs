@@ -6,6 +6,7 @@ use std::rc::Rc;
 use cluster::NodeId;
 use cluster::metadata::MetadataCommand;
 use cluster::recovery::Failure;
+use cluster::txn::Incarnation;
 
 use crate::executor::Time;
 use crate::faults;
@@ -40,6 +41,13 @@ impl Failure for Error {
 
 pub fn require(condition: bool, otherwise: &'static str) -> Result<(), Error> {
     if condition { Ok(()) } else { Err(Error::Refused(otherwise)) }
+}
+
+/// A request to another node whose answer is outstanding.
+pub struct Call<T> {
+    to: NodeId,
+    incarnation: Incarnation,
+    answer: Rc<Cell<Option<Result<T, Error>>>>,
 }
 
 #[derive(Clone)]
@@ -91,15 +99,14 @@ impl Process {
     }
 
     /// Has a new process of another node do some work, which goes on if the caller has given up.
-    pub async fn call<T: 'static>(
+    pub fn request<T: 'static>(
         &self,
         to: NodeId,
         work: impl AsyncFnOnce(Process) -> Result<T, Error> + 'static,
-    ) -> Result<T, Error> {
+    ) -> Call<T> {
         let (from, world, answer) = (self.id, &self.world, Rc::new(Cell::new(None)));
         let incarnation = world.node(to).incarnation;
-        let is_gone = || !world.node(to).is_running || world.node(to).incarnation != incarnation;
-        if !is_gone() && world.can_send(from, to) {
+        if world.node(to).is_running && world.can_send(from, to) {
             let answer = answer.clone();
             Process::new(world, to).spawn(async move |callee| {
                 callee.sleep(0).await;
@@ -107,13 +114,26 @@ impl Process {
                 answer.set(callee.world.can_send(to, from).then_some(result));
             });
         }
-        let mut result = None;
+        Call { to, incarnation, answer }
+    }
+
+    pub async fn answer_to<T>(&self, call: Call<T>) -> Result<T, Error> {
+        let (world, mut result) = (&self.world, None);
         let is_over = || {
-            result = answer.take();
-            result.is_some() || is_gone()
+            result = call.answer.take();
+            let callee = world.node(call.to);
+            result.is_some() || !callee.is_running || callee.incarnation != call.incarnation
         };
         world.executor.wait_until(CALL_TIMEOUT, is_over).await;
         result.unwrap_or(Err(Error::NoAnswer))
+    }
+
+    pub async fn call<T: 'static>(
+        &self,
+        to: NodeId,
+        work: impl AsyncFnOnce(Process) -> Result<T, Error> + 'static,
+    ) -> Result<T, Error> {
+        self.answer_to(self.request(to, work)).await
     }
 
     /// Has the leader append a command, or without one say what is committed, and applies the log up to there.

@@ -6,6 +6,7 @@ mod autocommit;
 mod callbacks;
 mod commit;
 mod connection;
+mod coordinator;
 mod copy_in;
 mod copy_out;
 mod definitions;

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::BufMut;
 use cluster::NodeId;
+use cluster::commit::Ending;
 use pg::{Error, Report, transaction};
 use pgrx::{PgSqlErrorCode, pg_sys};
 use postgres_protocol::message::frontend;
@@ -54,19 +55,6 @@ impl<'a> Request<'a> {
 enum Then {
     Execute,
     Nothing,
-}
-
-/// How far the remote transaction's end has come.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
-    /// Not begun.
-    None,
-    /// PREPARE TRANSACTION was sent; its answer is not known.
-    PrepareSent(String),
-    /// Prepared.
-    Prepared(String),
-    /// To be committed after the local commit: see [`Session::may_commit_late`].
-    Late,
 }
 
 /// A remote session. Its methods only append to the output or read what has arrived; `exchange` does the waiting.

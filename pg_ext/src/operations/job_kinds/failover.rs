@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, ReplicaCommand};
-use cluster::recovery::{FailoverDriver, Log, Progress, Replica, block_on, fail_over};
+use cluster::protocol::block_on;
+use cluster::recovery::{FailoverDriver, Log, Progress, Replica, fail_over};
 use cluster::redistribution::job_of_schema;
 use cluster::sharding::{DecisionCopy, PROMOTION_LOCK_TIMEOUT, Place, Replicated};
 use cluster::txn::Incarnation;

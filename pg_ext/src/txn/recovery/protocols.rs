@@ -2,7 +2,8 @@
 
 use cluster::NodeId;
 use cluster::metadata::Metadata;
-use cluster::recovery::{self, Tally, block_on};
+use cluster::protocol::block_on;
+use cluster::recovery::{self, Tally};
 use cluster::txn::{Answer, Gid, Incarnation};
 use pg::{Report, query};
 use pgrx::prelude::*;

@@ -1,0 +1,237 @@
+//! The steps of a commit on simulated servers.
+
+use std::collections::BTreeMap;
+
+use cluster::NodeId;
+use cluster::commit::{self, Coordinator, Ending, Request, Unfinished, Vote};
+use cluster::recovery::Decision;
+use cluster::txn::{Gid, Incarnation, TransactionName};
+
+use crate::executor::Time;
+use crate::postgres::{Backend, Record, Writes, decision};
+use crate::process::{Call, Error, Process, require};
+use crate::world::Safeguard;
+
+/// After this time a participant notices that its coordinator has gone.
+const SESSION_TIMEOUT: Time = 10_000;
+
+/// A client's transaction, on its coordinator.
+pub struct Transaction<'a> {
+    process: &'a Process,
+    xid: u64,
+    own: Writes,
+    decision: Option<Decision>,
+    participants: BTreeMap<NodeId, Participant>,
+}
+
+struct Participant {
+    session: Session,
+    has_written: bool,
+    ending: Ending,
+}
+
+impl Transaction<'_> {
+    pub fn begin(process: &Process, own: Writes) -> Result<Transaction<'_>, Error> {
+        let xid = begin(process, own.clone())?;
+        Ok(Transaction { process, xid, own, decision: None, participants: BTreeMap::new() })
+    }
+
+    pub async fn work_on(&mut self, node: NodeId, writes: Writes) -> Result<(), Error> {
+        let has_written = !writes.partitions.is_empty();
+        let session = self.process.call(node, async |it| Session::open(it, writes)).await;
+        let session = session.map_err(|_| Error::Refused("a statement has failed"))?;
+        self.participants.insert(node, Participant { session, has_written, ending: Ending::None });
+        Ok(())
+    }
+
+    /// Takes the steps up to the local commit.
+    pub async fn commit(&mut self) -> Result<(), Error> {
+        let (process, nodes) = (self.process, self.participants.keys().copied());
+        let (writers, others): (Vec<_>, Vec<_>) =
+            nodes.partition(|it| self.participants[it].has_written);
+        let (lockers, readers) = others.iter().partition(|_| process.world.executor.one_in(2));
+        let (has_written_here, is_serializable) =
+            (!self.own.partitions.is_empty(), process.world.executor.one_in(4));
+        process.step().await;
+        let all =
+            commit::Transaction { writers, lockers, readers, has_written_here, is_serializable };
+        commit::before_commit(self, all).await?;
+        if !has_written_here && self.decision.is_none() {
+            return Ok(());
+        }
+        process.commit(self.xid, Record::Commit(self.own.clone(), self.decision.take())).await
+    }
+
+    /// Takes the steps after the local commit or abort.
+    pub async fn end(mut self, result: Result<(), Error>) {
+        self.process.node().memory.backends.remove(&self.xid);
+        let open = self.participants.iter().map(|(node, it)| (*node, it.ending.clone()));
+        let open: Vec<_> = open.collect();
+        match result {
+            Ok(()) => commit::after_commit(&mut self, open).await.expect("sessions are at hand"),
+            // The backend was terminated in its commit, or nothing is prepared.
+            Err(Error::NoAnswer) => {
+                open.iter().for_each(|(node, _)| drop(self.request(*node, Request::Rollback)))
+            }
+            Err(Error::Refused(_)) => {
+                for (node, ending) in &open {
+                    let (first, last) = ending.rollback();
+                    for request in first.into_iter().chain([last]) {
+                        // Recovery or the session's timeout ends a transaction that does not get this.
+                        self.await_end(self.request(*node, request)).await.ok();
+                    }
+                }
+            }
+        }
+    }
+
+    fn request(&self, node: NodeId, request: Request<'_>) -> Call<()> {
+        let (process, session) = (self.process, self.participants[&node].session);
+        let parse = |text| Gid::parse(text).expect("a gid");
+        match request {
+            Request::Commit => process.request(node, async move |it| session.commit(&it).await),
+            Request::Rollback => process.request(node, async move |it| session.close(&it)),
+            Request::Prepare(gid) => {
+                let gid = parse(gid);
+                process.request(node, async move |it| session.prepare(&it, gid).await)
+            }
+            Request::CommitPrepared(gid) | Request::RollbackPrepared(gid) => {
+                let (gid, commits) = (parse(gid), matches!(request, Request::CommitPrepared(_)));
+                process.request(node, async move |it| it.finish_here(gid, commits).await)
+            }
+        }
+    }
+}
+
+impl Coordinator for Transaction<'_> {
+    type Session = NodeId;
+    type Sent = Call<()>;
+    type Error = Error;
+
+    fn set_ending(&mut self, node: &NodeId, ending: Ending) -> Result<(), Error> {
+        self.participants.get_mut(node).expect("a participant").ending = ending;
+        Ok(())
+    }
+
+    fn send(&mut self, to: &NodeId, request: Request<'_>) -> Result<Call<()>, Error> {
+        Ok(self.request(*to, request))
+    }
+
+    fn discard(&mut self, node: &NodeId) -> Result<(), Error> {
+        self.send(node, Request::Rollback).map(drop)
+    }
+
+    async fn check_locks(&mut self, locker: &NodeId) -> Result<(), Error> {
+        let session = self.participants[locker].session;
+        let writes = self.process.call(*locker, async move |it| session.writes(&it)).await;
+        writes.map(drop).map_err(|_| Error::Refused("the locks are lost"))
+    }
+
+    async fn await_readers(
+        &mut self,
+        sent: Vec<Call<()>>,
+        is_committed: bool,
+    ) -> Result<(), Error> {
+        for call in sent {
+            let has_ended = self.process.answer_to(call).await.is_ok();
+            require(has_ended || is_committed, "a reader has failed")?;
+        }
+        Ok(())
+    }
+
+    async fn commit_in_one_phase(&mut self, writer: &NodeId) -> Result<(), Error> {
+        self.process.answer_to(self.request(*writer, Request::Commit)).await
+    }
+
+    async fn record_decision(&mut self, writers: &[NodeId]) -> Result<Vec<String>, Error> {
+        let (process, xid) = (self.process, self.xid);
+        let incarnation = process.node().incarnation;
+        let transaction = TransactionName { coordinator: process.id, incarnation, xid };
+        let gid = |n| Gid::new(transaction, n as u32, writers);
+        process.node().memory.backends.entry(xid).and_modify(|it| it.decides = Some(transaction));
+        process.world.event(format!("transaction {} is {}", self.own.row, gid(0)));
+        self.decision = Some(decision(&gid(0), true));
+        Ok((0..writers.len()).map(|n| gid(n).to_string()).collect())
+    }
+
+    async fn await_vote(&mut self, sent: Call<()>) -> Result<Vote<Error>, Error> {
+        let answer = self.process.answer_to(sent).await;
+        self.process.step().await;
+        match answer {
+            Ok(()) => Ok(Vote::Prepared),
+            Err(Error::NoAnswer) => Err(Error::Refused("a PREPARE got no answer")),
+            Err(refusal) => Ok(Vote::RolledBack(refusal)),
+        }
+    }
+
+    async fn await_end(&mut self, sent: Call<()>) -> Result<(), Error> {
+        self.process.step().await;
+        self.process.answer_to(sent).await
+    }
+
+    /// The recovery workers find the parts by themselves.
+    async fn leave_to_recovery(&mut self, _: Vec<Unfinished<NodeId, Error>>) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// Begins a transaction that writes partitions of this node.
+fn begin(process: &Process, writes: Writes) -> Result<u64, Error> {
+    require(process.is_serving(), "the node does not serve")?;
+    let mut node = process.node();
+    let has_all = writes.partitions.iter().all(|it| node.disk.tables.rows.contains_key(it));
+    require(has_all, "the partition has moved")?;
+    Ok(node.begin(Backend { writes, ..Backend::default() }))
+}
+
+/// A transaction on a participant.
+#[derive(Clone, Copy)]
+struct Session {
+    incarnation: Incarnation,
+    xid: u64,
+}
+
+impl Session {
+    fn open(process: Process, writes: Writes) -> Result<Session, Error> {
+        let xid = begin(&process, writes)?;
+        let session = Session { incarnation: process.node().incarnation, xid };
+        process.spawn(async move |it| {
+            it.sleep(SESSION_TIMEOUT).await;
+            session.close(&it).ok();
+        });
+        Ok(session)
+    }
+
+    /// What the transaction has written; an error if the session is gone.
+    fn writes(self, process: &Process) -> Result<Writes, Error> {
+        let node = process.node();
+        let backend =
+            node.memory.backends.get(&self.xid).filter(|_| node.incarnation == self.incarnation);
+        backend.map(|it| it.writes.clone()).ok_or(Error::Refused("the session is gone"))
+    }
+
+    fn close(self, process: &Process) -> Result<(), Error> {
+        self.writes(process)?;
+        process.node().memory.backends.retain(|xid, it| *xid != self.xid || it.is_committing);
+        Ok(())
+    }
+
+    async fn commit(self, process: &Process) -> Result<(), Error> {
+        match self.writes(process)? {
+            writes if writes.partitions.is_empty() => self.close(process),
+            writes => process.commit(self.xid, Record::Commit(writes, None)).await,
+        }
+    }
+
+    async fn prepare(self, process: &Process, gid: Gid) -> Result<(), Error> {
+        process.step().await;
+        let writes = self.writes(process)?;
+        let has_row = process.node().disk.tables.decisions.contains_key(&gid.transaction);
+        let is_promised = has_row || process.is_row_locked(gid.transaction);
+        require(
+            !is_promised || !process.world.has(Safeguard::PromiseBinds),
+            "the part was given up",
+        )?;
+        process.commit(self.xid, Record::Prepare(gid, writes)).await
+    }
+}
