@@ -19,6 +19,19 @@ fn remove(session: &Session, arguments: &str) -> anyhow::Result<(String, String)
 }
 
 #[test]
+fn dev_adds_a_node_after_the_first_was_removed_by_force() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let two = cluster.superuser(2)?;
+    cluster.on_node("kill", 1)?;
+    assert_eq!(two.value("SELECT shardman.wait_cmd(shardman.rm_node(1, force => true))")?, "done");
+    cluster.dev(&["add"])?;
+    let active =
+        "SELECT string_agg(id::text, ' ' ORDER BY id) FROM shardman.nodes WHERE state = 'active'";
+    assert_eq!(two.value(active)?, "2 3 4");
+    Ok(())
+}
+
+#[test]
 fn a_node_leaves_and_is_no_member_any_more() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let [one, two, three] = [1, 2, 3].map(|node| cluster.superuser(node));

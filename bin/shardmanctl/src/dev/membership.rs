@@ -20,13 +20,14 @@ const CONNECT_BOUND: Duration = Duration::from_secs(10);
 pub fn form(cluster: &mut Cluster, output: Output, timeout: Duration) -> anyhow::Result<()> {
     let deadline = Instant::now() + timeout;
     connect::runtime()?.block_on(async {
+        let removed = removed_members(cluster).await?;
         for index in 0..cluster.state.nodes.len() {
             let node = &cluster.state.nodes[index];
             if node.member_id.is_some() {
                 continue;
             }
             let number = node.number;
-            let joined = join(cluster, index, output, deadline).await;
+            let joined = join(cluster, index, &removed, output, deadline).await;
             let id = joined.with_context(|| {
                 // Print the log before the error, which should be the last thing that the user reads.
                 let tail = cluster.server(node).log_tail();
@@ -36,17 +37,46 @@ pub fn form(cluster: &mut Cluster, output: Output, timeout: Duration) -> anyhow:
             cluster.state.nodes[index].member_id = Some(id);
             cluster.state.save(&cluster.dir)?;
         }
-        for node in &cluster.state.nodes {
-            wait_until_all_are_active(cluster, node, deadline).await?;
+        let members: Vec<_> = members(cluster, &removed).collect();
+        for node in &members {
+            wait_until_all_are_active(cluster, node, members.len(), deadline).await?;
         }
         Ok(())
     })
+}
+
+fn members<'a>(cluster: &'a Cluster, removed: &[i32]) -> impl Iterator<Item = &'a Node> {
+    cluster
+        .state
+        .nodes
+        .iter()
+        .filter(|node| node.member_id.is_some_and(|id| !removed.contains(&id)))
+}
+
+/// The ids of the servers that were removed from the cluster. One that was down then still lists itself, so the others
+/// decide.
+async fn removed_members(cluster: &Cluster) -> anyhow::Result<Vec<i32>> {
+    let joined = || cluster.state.nodes.iter().filter_map(|node| Some((node, node.member_id?)));
+    let mut lists = Vec::new();
+    for (node, id) in joined() {
+        let (client, statement) = (session(node).await?, "SELECT id FROM shardman.node");
+        let rows = bounded(Instant::now() + CONNECT_BOUND, statement, client.query(statement, &[]))
+            .await?;
+        let listed = rows.iter().map(|row| row.try_get(0)).collect::<Result<Vec<i32>, _>>()?;
+        lists.extend(listed.contains(&id).then_some((id, listed)));
+    }
+    let is_member = |id: i32| {
+        let others = || lists.iter().filter(|(of, _)| *of != id);
+        2 * others().filter(|(_, listed)| listed.contains(&id)).count() >= others().count()
+    };
+    Ok(joined().map(|(_, id)| id).filter(|id| !is_member(*id)).collect())
 }
 
 /// Makes the server at `index` a member: founds the cluster if it is the first.
 async fn join(
     cluster: &Cluster,
     index: usize,
+    removed: &[i32],
     output: Output,
     deadline: Instant,
 ) -> anyhow::Result<i32> {
@@ -56,7 +86,7 @@ async fn join(
     if let Some(id) = own_id(&client).await {
         return Ok(id);
     }
-    let founder = cluster.state.nodes.iter().find(|other| other.member_id.is_some());
+    let founder = members(cluster, removed).next();
     let (through, statement, argument) = match founder {
         None => {
             output.progress("founding the cluster on node 1 …");
@@ -93,9 +123,10 @@ async fn own_id(client: &Client) -> Option<i32> {
 async fn wait_until_all_are_active(
     cluster: &Cluster,
     node: &Node,
+    members: usize,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let expected = i64::try_from(cluster.state.nodes.len()).context("too many nodes")?;
+    let expected = i64::try_from(members).context("too many nodes")?;
     let mut client = None;
     loop {
         let seen = view_of(node, &mut client).await;
