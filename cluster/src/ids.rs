@@ -10,6 +10,13 @@ use serde::{Deserialize, Serialize};
 #[serde(transparent)]
 pub struct NodeId(pub u32);
 
+impl NodeId {
+    /// Converts the argument of an SQL function. A negative number becomes 0, which no node has.
+    pub fn from_argument(number: i32) -> NodeId {
+        NodeId(u32::try_from(number).unwrap_or(0))
+    }
+}
+
 /// The cluster, as 32 lower-case hexadecimal digits drawn at its creation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -22,25 +22,25 @@ use crate::timeouts::STANDBY_COMMAND_TIMEOUT;
 #[pg_extern(sql = false)]
 fn add_standby(node: i32, connstr: &str) {
     not_in_a_block("shardman.add_standby()").or_raise();
-    add(node_id(node), connstr).or_raise();
+    add(NodeId::from_argument(node), connstr).or_raise();
 }
 
 #[pg_extern(sql = false)]
 fn rm_standby(node: i32) {
-    let (node, command) = (node_id(node), StandbyCommand::Remove);
+    let (node, command) = (NodeId::from_argument(node), StandbyCommand::Remove);
     propose_visibly(MetadataCommand::Standby { node, command }).or_raise();
 }
 
 #[pg_extern(sql = false)]
 fn switch_over(node: i32) {
     not_in_a_block("shardman.switch_over()").or_raise();
-    switchover::switch_over(node_id(node)).or_raise();
+    switchover::switch_over(NodeId::from_argument(node)).or_raise();
 }
 
 #[pg_extern(sql = false)]
 fn fail_over(node: i32) {
     not_in_a_block("shardman.fail_over()").or_raise();
-    switchover::fail_over(node_id(node)).or_raise();
+    switchover::fail_over(NodeId::from_argument(node)).or_raise();
 }
 
 #[pg_extern(sql = false)]
@@ -73,7 +73,7 @@ fn receiver_name() -> String {
 #[pg_extern(sql = false)]
 fn may_take_place(node: i32, name: &str) -> bool {
     all().or_raise().iter().any(|(of, state, standby)| {
-        *of == node_id(node)
+        *of == NodeId::from_argument(node)
             && *state == NodeState::Down
             && standby.is_in_sync
             && standby.name == name
@@ -83,13 +83,13 @@ fn may_take_place(node: i32, name: &str) -> bool {
 /// Proposes that the calling standby replaces the node's server, as `incarnation`. Returns false if the log refuses.
 #[pg_extern(sql = false)]
 fn take_place(node: i32, name: &str, incarnation: i64) -> bool {
-    if !is_asking(node_id(node), name, incarnation).or_raise() {
+    if !is_asking(NodeId::from_argument(node), name, incarnation).or_raise() {
         log!("shardman: another server than the standby of node {node} asks for its place");
         return false;
     }
     let (incarnation, name) = (Incarnation(incarnation as u64), name.to_owned());
     let command = StandbyCommand::TakePlace { incarnation, name };
-    let command = MetadataCommand::Standby { node: node_id(node), command };
+    let command = MetadataCommand::Standby { node: NodeId::from_argument(node), command };
     match log_client::ask(&Request::Propose(command)).or_raise() {
         Response::Proposed { outcome: Outcome::Refused(refusal), .. } => {
             log!("shardman: the standby of node {node} does not get its place: {refusal}");
@@ -166,9 +166,4 @@ pub fn all() -> Result<Vec<(NodeId, NodeState, Standby)>, Report> {
         Response::Standbys(standbys) => Ok(standbys),
         _ => Err(unexpected_answer()),
     }
-}
-
-/// Converts an argument to a node id. A negative number becomes 0, which no node has.
-fn node_id(number: i32) -> NodeId {
-    NodeId(u32::try_from(number).unwrap_or(0))
 }

@@ -54,21 +54,24 @@ fn join_cluster(member_connstr: &str, own_connstr: &str) -> i32 {
 fn set_node_address(node: i32, connstr: &str) {
     hide_statement();
     not_in_a_block("shardman.set_node_address()").or_raise();
-    address_change::set_address(node_id(node), connstr).or_raise()
+    address_change::set_address(NodeId::from_argument(node), connstr).or_raise()
 }
 
 #[pg_extern(sql = false)]
 fn accept_node(node: i32) {
     not_in_a_block("shardman.accept_node()").or_raise();
-    address_change::accept_copy(node_id(node)).or_raise()
+    address_change::accept_copy(NodeId::from_argument(node)).or_raise()
 }
 
 #[pg_extern(sql = false)]
 fn restore_cluster(connstrs: Option<Vec<Option<String>>>, lost: Option<Vec<Option<i32>>>) {
     hide_statement();
     not_in_a_block("shardman.restore_cluster()").or_raise();
-    let lost: Vec<_> =
-        elements(lost.unwrap_or_default()).or_raise().into_iter().map(node_id).collect();
+    let lost: Vec<_> = elements(lost.unwrap_or_default())
+        .or_raise()
+        .into_iter()
+        .map(NodeId::from_argument)
+        .collect();
     restore::restore_cluster(connstrs.map(|it| elements(it).or_raise()), &lost).or_raise()
 }
 
@@ -178,7 +181,7 @@ fn as_json(status: RaftStatus) -> String {
 /// Transfers the leadership of the metadata log to `node`, or else to the next voter that can lead.
 #[pg_extern(sql = false)]
 fn transfer_leadership(node: Option<i32>) -> Option<i32> {
-    let to = node.map(node_id);
+    let to = node.map(NodeId::from_argument);
     match log_client::ask(&Request::TransferLeadership { to }).or_raise() {
         Response::Leader(leader) => Some(number(leader)),
         _ => None,
@@ -230,11 +233,6 @@ fn check_member(cluster_id: &str, node_id: i32, system_identifier: i64) -> i32 {
         .raise()
     }
     number(identity.node_id)
-}
-
-/// Converts an argument to a node id. A negative number becomes 0, which no node has.
-pub(super) fn node_id(number: i32) -> NodeId {
-    NodeId(u32::try_from(number).unwrap_or(0))
 }
 
 fn number(id: NodeId) -> i32 {

@@ -1,12 +1,12 @@
 //! The SQL-callable functions of zones.
 
+use cluster::NodeId;
 use cluster::metadata::{LogVersion, MetadataCommand, StandbyCommand};
 use pg::functions::not_null;
 use pg::session::not_in_a_block;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
-use super::sql::node_id;
 use crate::node::{log_client, serving};
 
 /// The longest name of a zone, in bytes, as for an identifier.
@@ -33,7 +33,7 @@ fn list_zones() -> TableIterator<
 fn set(node: Option<i32>, zone: Option<String>, standby: Option<bool>) -> Result<(), Report> {
     not_in_a_block("shardman.set_zone()")?;
     serving::needs_version(LogVersion(3), "a zone")?;
-    let node = node_id(not_null(node, "node")?);
+    let node = NodeId::from_argument(not_null(node, "node")?);
     if zone.as_ref().is_some_and(|zone| zone.is_empty() || zone.len() > LONGEST_NAME) {
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
