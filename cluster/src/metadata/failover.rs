@@ -77,6 +77,12 @@ impl Metadata {
         self.replica_nodes(id).is_some_and(|replicas| replicas.are_taking_over)
     }
 
+    /// The node whose failover has settled its transactions by the replicas on this node, and has not ended.
+    pub fn failing_over_to(&self, id: NodeId) -> Option<NodeId> {
+        let mut outcomes = self.failover_outcomes.iter();
+        outcomes.find(|(of, it)| it.target == id && self.is_failing_over(**of)).map(|(of, _)| *of)
+    }
+
     /// The nodes whose replicas of the node's partitions are in sync.
     pub fn in_sync_replica_nodes(&self, id: NodeId) -> Vec<NodeId> {
         self.replica_nodes(id).into_iter().flat_map(|it| &it.in_sync).copied().collect()
@@ -86,6 +92,15 @@ impl Metadata {
     pub fn forced_removal(&self, id: NodeId) -> Option<JobId> {
         let removes_it = |job: &&Job| job.kind == JobKind::RemoveNode { node: id, force: true };
         self.running_jobs().find(removes_it).map(|job| job.id)
+    }
+
+    /// The nodes that are being removed without force. Their replicas are built on other nodes first.
+    pub fn leaving_nodes(&self) -> Vec<NodeId> {
+        let leaving = |job: &Job| match job.kind {
+            JobKind::RemoveNode { node, force: false } => Some(node),
+            _ => None,
+        };
+        self.running_jobs().filter_map(leaving).collect()
     }
 
     /// Whether the node is down and the operator has said that it will not come back.
@@ -153,9 +168,10 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::SystemIdentifier;
+    use crate::ddl_log::DdlCommand;
     use crate::jobs::JobCommand;
     use crate::metadata::founded::started;
-    use crate::metadata::{LogVersion, MetadataCommand, Outcome, ReplicaCommand};
+    use crate::metadata::{LogVersion, MetadataCommand, Outcome, ReplicaCommand, StandbyCommand};
 
     const FAILED: NodeId = NodeId(1);
     const TARGET: NodeId = NodeId(2);
@@ -231,6 +247,31 @@ mod tests {
         let mut metadata = failing_over();
         metadata.mark_replicas_out_of_sync(FAILED);
         assert_eq!(metadata.in_sync_replica_nodes(FAILED), [TARGET]);
+    }
+
+    #[test]
+    fn the_standby_of_the_target_is_promoted_only_after_the_failover() {
+        let mut metadata = failing_over();
+        let mut tell = |command| metadata.apply(command);
+        let about_target = |command| MetadataCommand::Standby { node: TARGET, command };
+        let (connstr, name, incarnation) = ("host=standby".into(), || "s".to_owned(), INCARNATION);
+        tell(MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node: TARGET, incarnation }));
+        tell(about_target(StandbyCommand::Add { connstr, name: name() }));
+        let (is_in_sync, note, reads) = (true, 1, LogVersion::OURS);
+        tell(about_target(StandbyCommand::NoteSync {
+            incarnation,
+            name: name(),
+            is_in_sync,
+            note,
+            reads,
+        }));
+        tell(MetadataCommand::MarkDown { node: TARGET });
+        let promote = || {
+            about_target(StandbyCommand::TakePlace { incarnation: Incarnation(11), name: name() })
+        };
+        assert_eq!(tell(promote()), Outcome::Refused(Refusal::TakenOver { id: FAILED }));
+        tell(about_failed(ReplicaCommand::EndTakeover));
+        assert_eq!(tell(promote()), Outcome::Applied);
     }
 
     #[test]

@@ -152,6 +152,10 @@ impl Metadata {
             // It asks again, since an answer was lost.
             return Ok(());
         }
+        // The standby lacks the journal of the only replicas that agree with the outcome of that failover.
+        if let Some(failed) = self.failing_over_to(id) {
+            return Err(Refusal::TakenOver { id: failed });
+        }
         let standby = self.standbys.get(&id).filter(|standby| standby.name == name);
         let standby = standby.ok_or(Refusal::NoStandby { id })?;
         let member = self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode { id })?;

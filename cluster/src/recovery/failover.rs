@@ -92,7 +92,7 @@ pub async fn fail_over<D: FailoverDriver>(
             )));
         }
         let planned = plan(driver, &metadata, node, &damaged).await?;
-        if let Some(reason) = reason_to_wait(node, &planned) {
+        if let Some(reason) = reason_to_wait(&metadata, node, &planned) {
             // The node's return ends every wait, also that of a replica node which in turn waits for this node.
             if metadata.is_failing_over(node)
                 && metadata.failover_outcome(node).is_none()
@@ -157,12 +157,22 @@ async fn plan<D: FailoverDriver>(
     }))
 }
 
-fn reason_to_wait(node: NodeId, plan: &FailoverPlan) -> Option<String> {
+fn reason_to_wait(metadata: &Metadata, node: NodeId, plan: &FailoverPlan) -> Option<String> {
     let list = |nodes: &[NodeId]| {
         nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ")
     };
+    let target = metadata.failover_outcome(node).map(|outcome| outcome.target);
+    let with_standby = target.filter(|target| metadata.has_standby_in_sync(*target));
     match plan {
         FailoverPlan::NothingToPromote | FailoverPlan::Promote { .. } => None,
+        FailoverPlan::WaitForReplicaNodes(nodes)
+            if Some(&nodes[..]) == with_standby.as_ref().map(std::slice::from_ref) =>
+        {
+            Some(format!(
+                "waits for replicas of node {node} on {}, whose standby is not promoted meanwhile; start the server there, or give these replicas up with shardman.cancel_cmd()",
+                list(nodes)
+            ))
+        }
         FailoverPlan::WaitForReplicaNodes(nodes) => Some(format!(
             "waits for replicas of node {node} on {}; start the server there, or give it up with shardman.rm_node(force => true)",
             list(nodes)

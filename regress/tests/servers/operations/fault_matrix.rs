@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use regress::{Failpoint, Session, TestCluster, eventually, is_refusal, keys_on_node};
 
-use super::bank::BOUND;
+use super::bank::{BOUND, add_standby};
 use super::promotion::{T, cluster_of, ensure_changed, until_failed_over};
 use crate::waiting::until;
 
@@ -81,6 +81,32 @@ fn failover_with_fault(step: &str, victim: Option<u16>) -> anyhow::Result<()> {
         cluster.on_node("start", node)?;
     }
     all_is_well(&cluster)?;
+    ensure_changed(&cluster.session(2)?, T, &[key])
+}
+
+#[test]
+fn the_standby_of_a_replica_node_is_not_promoted_in_the_middle_of_a_failover() -> anyhow::Result<()>
+{
+    let (cluster, one) = cluster_of(3)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(1), 4)?;
+    let key = keys_on_node(&cluster, T, 3)?[0];
+    one.run(&format!("UPDATE {T} SET v = 1 WHERE id = {key}"))?;
+    let failpoint = Failpoint::arm(&cluster, "failover-finished")?;
+    cluster.on_node("kill", 3)?;
+    let driver = failpoint.reached()?;
+    // The fenced node votes again, so that a majority is left.
+    cluster.on_node("start", 3)?;
+    cluster.on_node("kill", 1)?;
+    drop(driver);
+    let two = cluster.superuser(2)?;
+    until(&two, "state = 'down' FROM shardman.nodes WHERE id = 1")?;
+    until(
+        &two,
+        "bool_or(message LIKE '%on node 1, whose standby is not promoted%') FROM shardman.cmd_log",
+    )?;
+    cluster.on_node("start", 1)?;
+    all_is_well(&cluster)?;
+    ensure!(standby.session()?.value("SELECT pg_is_in_recovery()")? == "t");
     ensure_changed(&cluster.session(2)?, T, &[key])
 }
 
