@@ -121,6 +121,27 @@ fn the_first_table_of_a_distributed_schema_has_its_replica_at_once() -> anyhow::
 }
 
 #[test]
+fn a_schema_that_is_distributed_with_its_rows_has_its_replicas_at_once() -> anyhow::Result<()> {
+    lose_node_after(
+        "SET shardman.replicas = 1; CREATE SCHEMA d; CREATE TABLE d.a AS SELECT generate_series(1, 9) AS id;
+         SELECT shardman.distribute_schema('d', 3)",
+        "SELECT id FROM d.a ORDER BY id",
+    )
+}
+
+#[test]
+fn a_cutover_that_adds_a_not_valid_check_keeps_the_replicas() -> anyhow::Result<()> {
+    let (cluster, owner) = cluster()?;
+    owner.run(
+        "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD UNIQUE (id); ALTER TABLE t ADD CHECK (v > 9) NOT VALID",
+    )?;
+    let built = builds(&owner)?;
+    owner.run("ALTER TABLE t SET (num_parts = 2)")?;
+    assert_eq!((builds(&owner)?, warnings(&cluster, LACKS)?), (built + 2, 0));
+    are_equal(&Vec::from_iter(&sessions(&cluster)?))
+}
+
+#[test]
 fn a_node_may_be_lost_right_after_a_redistribution_in_a_transaction() -> anyhow::Result<()> {
     lose_node_after(
         "BEGIN; ALTER TABLE t SET (num_parts = 5); COMMIT",
