@@ -23,7 +23,7 @@ pub struct Options {
     /// How often each is run
     #[arg(long, default_value_t = 3)]
     repetitions: usize,
-    /// How often a node is killed or frozen, and how often one is drained
+    /// How often a node is killed, frozen or cut off, and how often one is drained
     #[arg(long, default_value_t = 6)]
     losses: u16,
 }
@@ -74,9 +74,20 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     print("seconds of `drain_node(promote => true)`", nodes().map(|node| drain(&with, node)))?;
     for (signal, commands) in [("SIGKILL", ["kill", "start"]), ("SIGSTOP", ["pause", "resume"])] {
         let what = format!("seconds from {signal} to writes in all partitions");
-        print(&what, nodes().map(|node| lose(&with, node, commands)))?;
+        print(&what, nodes().map(|node| signal_node(&with, node, commands)))?;
     }
-    Ok(())
+    drop(with);
+
+    let proxied = TestCluster::with_proxies(3)?;
+    proxied.superuser(1)?.run(&format!(
+        "CREATE TABLE {TABLE} WITH (distributed_by = 'id', num_parts = 6, replicas = 1);
+         INSERT INTO t SELECT generate_series(1, 100)"
+    ))?;
+    let cut_off = |node| Ok(lose(&proxied, node, || proxied.lose(node))?.0);
+    print(
+        "seconds from a silent loss of the network to writes in all partitions",
+        nodes().map(cut_off),
+    )
 }
 
 impl Options {
@@ -129,13 +140,24 @@ fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
 }
 
 /// `fault` and `end` are commands of `shardmanctl dev`.
-fn lose(cluster: &TestCluster, node: u16, [fault, end]: [&str; 2]) -> anyhow::Result<f64> {
+fn signal_node(cluster: &TestCluster, node: u16, [fault, end]: [&str; 2]) -> anyhow::Result<f64> {
+    let (seconds, _) = lose(cluster, node, || cluster.on_node(fault, node))?;
+    cluster.on_node(end, node)?;
+    Ok(seconds)
+}
+
+/// Returns the seconds from a node's `fault` to writes in all partitions, and what `fault` has returned.
+fn lose<T>(
+    cluster: &TestCluster,
+    node: u16,
+    fault: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<(f64, T)> {
     let session = balanced(cluster, node)?;
     let clients = (0..4).map(|_| cluster.superuser(node % 3 + 1)).collect::<Result<Vec<_>, _>>()?;
     let write = |at| format!("UPDATE t SET v = v + 1 WHERE id % 4 = {at}");
     (0..).zip(&clients).try_for_each(|(at, client)| client.run(&write(at)))?;
     let (begun, is_killed) = (Instant::now(), &AtomicBool::new(false));
-    let took = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         // Some of them lose the node amid a COMMIT.
         for (at, client) in (0..).zip(&clients) {
             let write = write(at);
@@ -143,16 +165,14 @@ fn lose(cluster: &TestCluster, node: u16, [fault, end]: [&str; 2]) -> anyhow::Re
                 move || while !is_killed.load(Ordering::Relaxed) && client.run(&write).is_ok() {},
             );
         }
-        let killed = cluster.on_node(fault, node);
+        let killed = fault();
         is_killed.store(true, Ordering::Relaxed);
-        killed?;
+        let killed = killed?;
         eventually("replicas take over", BOUND, || {
             session.run("UPDATE t SET v = v + 1").map(Some)
         })?;
-        anyhow::Ok(begun.elapsed())
-    })?;
-    cluster.on_node(end, node)?;
-    Ok(took.as_secs_f64())
+        Ok((begun.elapsed().as_secs_f64(), killed))
+    })
 }
 
 /// A session on another node than this one, when all have partitions and replicas.
