@@ -36,7 +36,9 @@ pub use options::{
     StorageParameter, separate_options,
 };
 pub use placement::place;
-pub use replicas::{Place, Replicated, after_move, missing, promotions_after_loss, surplus};
+pub use replicas::{
+    Place, Replicated, after_move, depending_on, missing, promotions_after_loss, surplus,
+};
 pub use sequence::SequenceDefinition;
 pub use share::Share;
 pub use steady::Steady;

@@ -159,6 +159,23 @@ pub fn surplus(
     surplus
 }
 
+/// The number of partitions that would have too few replicas in sync without those on `leaving`, although the nodes
+/// that are `staying` could have them. `is_in_sync` is given the source and the replica node.
+pub fn depending_on(
+    all: &[Replicated],
+    leaving: NodeId,
+    staying: &[NodeId],
+    is_in_sync: impl Fn(NodeId, NodeId) -> bool,
+) -> usize {
+    let depends = |one: &&Replicated| {
+        let has = |node: &NodeId| one.replicas.contains(node) && is_in_sync(one.node, *node);
+        let others = || staying.iter().filter(|node| **node != one.node);
+        has(&leaving)
+            && others().filter(|node| has(node)).count() < others().count().min(one.wanted.into())
+    };
+    all.iter().filter(depends).count()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -199,6 +216,21 @@ mod tests {
         assert_eq!(surplus(&[2, 3], 1), [3]);
         assert_eq!(surplus(&[4, 2, 3], 1), [3, 4]);
         assert!(surplus(&[2], 0).is_empty());
+    }
+
+    #[test]
+    fn a_leaving_node_is_needed_until_its_replicas_have_successors_in_sync() {
+        let needed = |replicas, wanted, staying, lagging| {
+            let all = [replicated(0, 1, replicas, wanted)];
+            depending_on(&all, NodeId(2), &nodes(staying), |_, node| node != NodeId(lagging))
+        };
+        assert_eq!(needed(&[2], 1, &[1, 3], 0), 1);
+        assert_eq!(needed(&[2, 3], 1, &[1, 3], 3), 1);
+        assert_eq!(needed(&[2, 3], 1, &[1, 3], 0), 0);
+        assert_eq!(needed(&[2, 3], 2, &[1, 3, 4], 0), 1);
+        assert_eq!(needed(&[2, 3], 2, &[1, 3], 0), 0, "no node is left for the second");
+        assert_eq!(needed(&[2], 1, &[1, 3], 2), 0, "its replica protects nothing");
+        assert_eq!(needed(&[2], 0, &[1, 3], 0), 0, "it was made by hand");
     }
 
     #[test]

@@ -59,7 +59,9 @@ pub use publisher::{
     replica_node_of, replica_nodes_of, streams, wait_for_replica_nodes,
 };
 pub use reads::replicas;
-pub use reconciler::{Reconciler, may_have_replicas, nodes_after_move, set_wanted_count};
+pub use reconciler::{
+    Reconciler, may_have_replicas, nodes_after_move, partitions_needing, set_wanted_count,
+};
 pub use schema::{
     Following, add_table, align, align_everywhere, can_follow, drop_table, lock_replicas,
     relations_of, up_to_date, wait_until_applied,

@@ -7,7 +7,7 @@ use cluster::ddl::DroppedReplicas;
 use cluster::jobs::{JobKind, JobStatus, may_make_replica, room_for_replicas};
 use cluster::metadata::{Metadata, NodeState};
 use cluster::rebalance::Relocation;
-use cluster::sharding::{Place, Replicated, after_move, missing, surplus};
+use cluster::sharding::{Place, Replicated, after_move, depending_on, missing, surplus};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::session::current_user;
 use pg::transaction::{catching_errors, in_transaction};
@@ -26,6 +26,8 @@ use crate::rpc::observers::{Answers, Observers};
 use crate::schema_change::lock_ddl;
 use crate::settings;
 use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL, STATUS_QUERY_TIMEOUT};
+
+const LIST_REPLICAS: &str = "SELECT shardman.local_replicas()::pg_catalog.text";
 
 /// The state that the reconciler keeps between its checks.
 #[derive(Default)]
@@ -120,17 +122,19 @@ impl Reconciler {
             self.nodes = None;
             return Ok(Due::default());
         }
-        let sql = "SELECT shardman.local_replicas()::pg_catalog.text";
         let nodes = self.nodes.get_or_insert_with(Observers::of_nodes_that_are_up);
-        for (node, held) in nodes.ask(sql, STATUS_QUERY_TIMEOUT)?.answers {
+        for (node, held) in nodes.ask(LIST_REPLICAS, STATUS_QUERY_TIMEOUT)?.answers {
             self.known.insert(node, (Instant::now(), held));
         }
         let timeout = settings::replica_timeout().max(2 * RECONCILER_INTERVAL);
         self.known.retain(|_, (heard, _)| heard.elapsed() <= timeout);
         let registry = registry()?;
         self.known.retain(|node, _| registry.member(*node).is_some());
-        let known: Vec<_> = self.known.iter().map(|(node, (_, held))| (*node, &held[..])).collect();
-        let (all, active) = (partitions(wanted, &known)?, registry.active_nodes());
+        // The replicas of a node that is being removed do not count, so others take their place.
+        let leaving = metadata.leaving_nodes();
+        let known = self.known.iter().filter(|(node, _)| !leaving.contains(node));
+        let known: Vec<_> = known.map(|(node, (_, held))| (*node, &held[..])).collect();
+        let (all, active) = (partitions(wanted, &known)?, staying_nodes(metadata)?);
         let missing = missing(&all, &active, metadata.zones()).into_iter();
         let missing = missing.map(|it| Ok((it, part_name(it.group, it.partition)?)));
         Ok(Due {
@@ -171,6 +175,31 @@ fn partitions(
     Ok(all)
 }
 
+/// The active nodes that are not being removed. Only these get replicas.
+fn staying_nodes(metadata: &Metadata) -> Result<Vec<NodeId>, Report> {
+    let (leaving, active) = (metadata.leaving_nodes(), registry()?.active_nodes());
+    Ok(active.into_iter().filter(|node| !leaving.contains(node)).collect())
+}
+
+/// The number of partitions that still need their replica on a node that is being removed. Needs a transaction.
+pub fn partitions_needing(leaving: NodeId, metadata: &Metadata) -> Result<usize, Report> {
+    let wanted = levels()?;
+    if wanted.is_empty() {
+        return Ok(0);
+    }
+    // A node that does not answer has no replica that anything could rely on.
+    let answers = Observers::of_nodes_that_are_up()
+        .ask::<Vec<LocalReplica>>(LIST_REPLICAS, STATUS_QUERY_TIMEOUT)?
+        .answers;
+    let known: Vec<_> = answers.iter().map(|(node, held)| (*node, &held[..])).collect();
+    Ok(depending_on(
+        &partitions(wanted, &known)?,
+        leaving,
+        &staying_nodes(metadata)?,
+        |source, node| metadata.in_sync_replica_nodes(source).contains(&node),
+    ))
+}
+
 /// The nodes that get replicas with a move; a transient error unless all nodes answer. Needs a transaction.
 pub fn nodes_after_move(
     relocation: &Relocation,
@@ -200,11 +229,12 @@ pub fn nodes_after_move(
     }
     let known: Vec<_> = answers.iter().map(|(node, (held, _))| (*node, &held[..])).collect();
     let moved = Place { group, partition, source, destination };
+    let metadata = local_metadata()?;
     Ok(after_move(
         &partitions(wanted, &known)?,
         moved,
-        &registry()?.active_nodes(),
-        local_metadata()?.zones(),
+        &staying_nodes(&metadata)?,
+        metadata.zones(),
     ))
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::jobs::{JobId, JobKind};
-use cluster::metadata::{MetadataCommand, Outcome, Refusal, RemovalObstacle};
+use cluster::metadata::{Metadata, MetadataCommand, Outcome, Refusal, RemovalObstacle};
 use pg::rows::Required;
 use pg::session::current_user;
 use pg::wait::WaitEvent;
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::promotion::{choose, has_committed, replicas_on};
 use crate::catalog::{queries, registry};
+use crate::ha::replicas;
 use crate::jobs::driver::JobDriver;
 use crate::jobs::errors::unknown_node;
 use crate::jobs::kind::{Kind, Next};
@@ -121,7 +122,10 @@ impl RemoveNode {
             )));
         }
         Ok(match metadata.removal_obstacle(node, self.force) {
-            None => self.need_for_node()?,
+            None => match self.need_for_node()? {
+                None if !self.force => need_for_replicas(node, &metadata)?,
+                reason => reason,
+            },
             Some(RemovalObstacle::OwnFailover) if metadata.has_standby_in_sync(node) => {
                 Some(format!(
                     "waits for the standby of node {node} to take over; after shardman.rm_standby({node}) its replicas are promoted"
@@ -257,6 +261,14 @@ impl RemoveNode {
     }
 }
 
+/// Why the others cannot yet do without the replicas on a node.
+fn need_for_replicas(node: NodeId, metadata: &Metadata) -> Result<Option<String>, Report> {
+    let count = replicas::partitions_needing(node, metadata)?;
+    Ok((count > 0).then(|| {
+        format!("waits for other nodes to get the replicas of {count} partitions that node {node} has; with force => true they are rebuilt afterwards")
+    }))
+}
+
 /// Refuses to remove a node that holds partitions.
 pub fn check_empty(node: NodeId, name: &str) -> Result<(), Report> {
     // Without a transaction id: the caller may go on to wait for the job.
@@ -285,7 +297,7 @@ fn notify_removed(node: NodeId, connstr: &str, name: &str) -> Result<(), Report>
 /// Takes a node out of the cluster. Returns the job's id.
 #[pg_extern(sql = false)]
 fn rm_node(id: i32, force: bool) -> i64 {
-    remove_node(NodeId(u32::try_from(id).unwrap_or(0)), force).or_raise().0 as i64
+    remove_node(NodeId::from_argument(id), force).or_raise().0 as i64
 }
 
 /// Submits the job that removes a node.

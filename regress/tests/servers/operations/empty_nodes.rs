@@ -1,5 +1,6 @@
 //! A node without partitions coordinates transactions too, and other nodes keep its decisions.
 
+use anyhow::ensure;
 use regress::{Session, TestCluster, keys_on_node};
 
 use super::fault_matrix::all_is_well;
@@ -66,4 +67,18 @@ fn a_lost_follower_is_replaced_and_none_is_left_without_replicas() -> anyhow::Re
     admin.run(&format!("SELECT shardman.set_replevel('{T}', 0)"))?;
     until(&admin, "bool_and(in_sync = '{}') FROM shardman.decision_followers")?;
     until(&cluster.superuser(4)?, "count(*) = 0 FROM shardman.copied_decisions")
+}
+
+#[test]
+fn its_replicas_are_built_elsewhere_before_it_is_removed() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(4)?;
+    let admin = cluster.superuser(2)?;
+    admin.run("SELECT shardman.wait_cmd(shardman.drain_node(1))")?;
+    let protected = "count(DISTINCT part_name) FROM shardman.replicas WHERE in_sync";
+    until(&admin, &format!("4 = {protected}"))?;
+    ensure!(admin.integer("SELECT count(*) FROM shardman.replicas WHERE node_id = 1")? > 0);
+    drop(one);
+    assert_eq!(admin.value("SELECT shardman.wait_cmd(shardman.rm_node(1))")?, "success");
+    assert_eq!(admin.integer(&format!("SELECT {protected} AND node_id <> 1"))?, 4);
+    Ok(())
 }
