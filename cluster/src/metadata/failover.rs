@@ -77,10 +77,13 @@ impl Metadata {
         self.replica_nodes(id).is_some_and(|replicas| replicas.are_taking_over)
     }
 
-    /// The node whose failover has settled its transactions by the replicas on this node, and has not ended.
-    pub fn failing_over_to(&self, id: NodeId) -> Option<NodeId> {
-        let mut outcomes = self.failover_outcomes.iter();
-        outcomes.find(|(of, it)| it.target == id && self.is_failing_over(**of)).map(|(of, _)| *of)
+    /// The failed node of a failover that has an outcome, has not ended, and has this node as its source or target.
+    pub(super) fn settled_failover_with(&self, id: NodeId) -> Option<NodeId> {
+        let running = self.failover_outcomes.iter().filter(|(of, _)| self.is_failing_over(**of));
+        running
+            .map(|(of, it)| (*of, it.target))
+            .find(|(of, target)| *of == id || *target == id)
+            .map(|(of, _)| of)
     }
 
     /// The nodes whose replicas of the node's partitions are in sync.
@@ -150,6 +153,11 @@ impl Metadata {
         // Two nodes that are each other's targets would wait for each other's return.
         if self.is_down(outcome.target) {
             return Err(Refusal::NotInState { id: outcome.target, wanted: NodeState::Active });
+        }
+        // The server of either node may have been replaced since the target was chosen.
+        let is_first = self.failover_outcome(id).is_none();
+        if is_first && !self.in_sync_replica_nodes(id).contains(&outcome.target) {
+            return Err(Refusal::EarlierIncarnation { id });
         }
         self.failover_outcomes.entry(id).or_insert(outcome);
         Ok(())
@@ -250,28 +258,40 @@ mod tests {
     }
 
     #[test]
-    fn the_standby_of_the_target_is_promoted_only_after_the_failover() {
-        let mut metadata = failing_over();
-        let mut tell = |command| metadata.apply(command);
-        let about_target = |command| MetadataCommand::Standby { node: TARGET, command };
-        let (connstr, name, incarnation) = ("host=standby".into(), || "s".to_owned(), INCARNATION);
-        tell(MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node: TARGET, incarnation }));
-        tell(about_target(StandbyCommand::Add { connstr, name: name() }));
-        let (is_in_sync, note, reads) = (true, 1, LogVersion::OURS);
-        tell(about_target(StandbyCommand::NoteSync {
-            incarnation,
-            name: name(),
-            is_in_sync,
-            note,
-            reads,
-        }));
-        tell(MetadataCommand::MarkDown { node: TARGET });
-        let promote = || {
-            about_target(StandbyCommand::TakePlace { incarnation: Incarnation(11), name: name() })
-        };
-        assert_eq!(tell(promote()), Outcome::Refused(Refusal::TakenOver { id: FAILED }));
-        tell(about_failed(ReplicaCommand::EndTakeover));
-        assert_eq!(tell(promote()), Outcome::Applied);
+    fn the_standbys_of_source_and_target_are_promoted_only_after_the_failover() {
+        for node in [FAILED, TARGET] {
+            let mut metadata = failing_over();
+            let mut apply = |command| metadata.apply(command);
+            let about_node = |command| MetadataCommand::Standby { node, command };
+            let (connstr, name, incarnation) =
+                ("host=standby".into(), || "s".to_owned(), INCARNATION);
+            apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation }));
+            apply(about_node(StandbyCommand::Add { connstr, name: name() }));
+            let (is_in_sync, note, reads) = (true, 1, LogVersion::OURS);
+            apply(about_node(StandbyCommand::NoteSync {
+                incarnation,
+                name: name(),
+                is_in_sync,
+                note,
+                reads,
+            }));
+            apply(MetadataCommand::MarkDown { node });
+            let promote = || {
+                about_node(StandbyCommand::TakePlace { incarnation: Incarnation(11), name: name() })
+            };
+            assert_eq!(apply(promote()), Outcome::Refused(Refusal::TakenOver { id: FAILED }));
+            apply(about_failed(ReplicaCommand::EndTakeover));
+            assert_eq!(apply(promote()), Outcome::Applied);
+        }
+    }
+
+    #[test]
+    fn no_outcome_is_recorded_once_the_failed_node_has_another_server() {
+        let mut metadata = cluster();
+        metadata.apply(MetadataCommand::MarkDown { node: FAILED });
+        metadata.apply(about_failed(ReplicaCommand::BeginTakeover));
+        metadata.mark_replicas_out_of_sync(FAILED);
+        assert!(matches!(metadata.apply(record(5)), Outcome::Refused(_)));
     }
 
     #[test]

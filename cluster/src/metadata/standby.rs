@@ -152,8 +152,9 @@ impl Metadata {
             // It asks again, since an answer was lost.
             return Ok(());
         }
-        // The standby lacks the journal of the only replicas that agree with the outcome of that failover.
-        if let Some(failed) = self.failing_over_to(id) {
+        // Only the target's replicas agree with the outcome of a failover. The standby of the failed node may have
+        // overruled commits, and that of the target lacks the journal.
+        if let Some(failed) = self.settled_failover_with(id) {
             return Err(Refusal::TakenOver { id: failed });
         }
         let standby = self.standbys.get(&id).filter(|standby| standby.name == name);
