@@ -86,7 +86,7 @@ impl Member {
         Some(self.timing.election + 2 * TICK * rank as u32)
     }
 
-    /// Asks the other voters, and returns as soon as a majority would vote for this node.
+    /// Asks the other voters again and again, and returns as soon as a majority would vote for this node.
     async fn wins_pre_vote(&self) -> bool {
         let (members, own) = (self.members(), raft_id(self.identity.node_id));
         let mut answers = JoinSet::new();
@@ -94,23 +94,30 @@ impl Member {
             let Some(node) = members.get_node(&voter) else { continue };
             let (peers, identity) = (self.peers.clone(), self.identity.clone());
             let (connstr, limit) = (node.addr.clone(), self.timing.call);
-            let question = Ask::PreVote { last: self.journal.last() };
+            let last = self.journal.last();
             answers.spawn(async move {
                 let peer = (node_id(voter), connstr.as_str());
-                let reply = ask(&peers, &identity, peer, Lane::Raft, question, limit).await;
-                matches!(reply, Ok(Ok(Reply::PreVote { is_granted: true }))).then_some(voter)
+                // A voter that has refused may agree in a moment.
+                loop {
+                    let question = Ask::PreVote { last };
+                    let reply = ask(&peers, &identity, peer, Lane::Raft, question, limit).await;
+                    if matches!(reply, Ok(Ok(Reply::PreVote { is_granted: true }))) {
+                        return voter;
+                    }
+                    sleep(TICK).await;
+                }
             });
         }
         let mut granted = BTreeSet::from([own]);
         let counted = async {
             while !is_majority(&granted, members.get_joint_config()) {
                 let Some(answer) = answers.join_next().await else { return false };
-                granted.extend(answer.ok().flatten());
+                granted.extend(answer.ok());
             }
             true
         };
-        // A frozen voter never answers, and one that has refused may agree in a moment. A login goes on meanwhile.
-        timeout(self.timing.heartbeat, counted).await.unwrap_or(false)
+        // A frozen voter never answers, and a busy one may take as long as for a vote. A login goes on meanwhile.
+        timeout(self.timing.vote, counted).await.unwrap_or(false)
     }
 }
 
