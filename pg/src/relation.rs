@@ -5,6 +5,7 @@ use pgrx::prelude::*;
 
 use crate::compat;
 use crate::error::report::Report;
+use crate::lists::list_of;
 use crate::strings::text_of;
 
 /// The OID of a relation that a statement names, without locking it. `None` where the
@@ -112,4 +113,25 @@ pub fn check_owner(rel: pg_sys::Oid) -> Result<(), Report> {
         PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
         format!("must be owner of table {}", printed_name(rel)),
     ))
+}
+
+/// Runs ALTER TABLE … REPLICA IDENTITY on one table, also if it has pending trigger events. Fires no event trigger.
+#[allow(unsafe_code)]
+pub fn set_replica_identity(table: pg_sys::Oid, kind: u8) {
+    // SAFETY: the nodes are zeroed, and stand for a command without an index. No command of an event trigger is open,
+    // so none may be collected.
+    unsafe {
+        let mut identity = PgBox::<pg_sys::ReplicaIdentityStmt>::alloc_node(
+            pg_sys::NodeTag::T_ReplicaIdentityStmt,
+        );
+        identity.identity_type = kind as std::ffi::c_char;
+        let mut command =
+            PgBox::<pg_sys::AlterTableCmd>::alloc_node(pg_sys::NodeTag::T_AlterTableCmd);
+        command.subtype = pg_sys::AlterTableType::AT_ReplicaIdentity;
+        command.def = identity.into_pg().cast();
+        pg_sys::EventTriggerInhibitCommandCollection();
+        pg_sys::AlterTableInternal(table, list_of([command.into_pg()]), false);
+        pg_sys::EventTriggerUndoInhibitCommandCollection();
+        pg_sys::CommandCounterIncrement();
+    }
 }

@@ -1,13 +1,12 @@
 //! The replica identity of a partition, and the index with which its copy finds changed rows.
 
 use cluster::identifier::quote_identifier;
-use pg::relation::printed_name;
+use pg::relation::{self, printed_name};
 use pg::{Report, query};
 use pgrx::prelude::*;
 
-use crate::catalog::generated::run_generated;
 use crate::catalog::queries;
-use crate::partitions::lookup::Leaf;
+use crate::partitions::lookup::{Leaf, with_subpartitions};
 
 /// Prepares a leaf for publication: without a usable primary key it gets REPLICA IDENTITY FULL.
 pub fn ensure_replica_identity(leaf: &Leaf) -> Result<(), Report> {
@@ -17,7 +16,7 @@ pub fn ensure_replica_identity(leaf: &Leaf) -> Result<(), Report> {
     if has_generated(leaf.oid, 'v')? {
         return Err(keyless(leaf.parent));
     }
-    set_replica_identity(leaf.oid, "FULL")
+    set_replica_identity(leaf.oid, pg_sys::REPLICA_IDENTITY_FULL)
 }
 
 /// Creates the index with which the copy in `schema` finds rows if the leaf has no usable primary key.
@@ -44,14 +43,11 @@ pub fn has_key(leaf: pg_sys::Oid) -> Result<bool, Report> {
 }
 
 /// Sets the replica identity of a table and its partitions.
-pub fn set_replica_identity(table: pg_sys::Oid, by: &str) -> Result<(), Report> {
-    run_generated(&format!(
-        "SELECT pg_catalog.format('ALTER TABLE %I.%I REPLICA IDENTITY {by}', n.nspname, c.relname)
-         FROM pg_catalog.pg_partition_tree({}) AS t
-              JOIN pg_catalog.pg_class AS c ON c.oid OPERATOR(pg_catalog.=) t.relid
-              JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace",
-        table.to_u32()
-    ))
+pub fn set_replica_identity(table: pg_sys::Oid, kind: u8) -> Result<(), Report> {
+    for table in with_subpartitions(vec![table])? {
+        relation::set_replica_identity(table, kind);
+    }
+    Ok(())
 }
 
 /// Whether a table has generated columns: stored ones `s`, virtual ones `v`.

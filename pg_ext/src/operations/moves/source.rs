@@ -196,7 +196,7 @@ pub fn clean_up(place @ (group, partition): Place) -> Result<(), Report> {
         let is_free = find_by_name(LEAF_SCHEMA, &leaf.name).is_some()
             && replica_nodes_of(&leaf.name)?.is_empty();
         if is_free && has_full_identity(leaf.oid)? {
-            set_replica_identity(leaf.oid, "DEFAULT")?;
+            set_replica_identity(leaf.oid, pg_sys::REPLICA_IDENTITY_DEFAULT)?;
         }
     }
     Ok(())

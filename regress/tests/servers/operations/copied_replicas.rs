@@ -130,6 +130,17 @@ fn a_schema_that_is_distributed_with_its_rows_has_its_replicas_at_once() -> anyh
 }
 
 #[test]
+fn a_table_without_a_key_gets_its_replicas_while_deferred_checks_are_pending() -> anyhow::Result<()>
+{
+    lose_node_after(
+        "CREATE TABLE a (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3, replicas = 1);
+         CREATE TABLE b (a int REFERENCES a INITIALLY DEFERRED) WITH (distributed_by = 'a', colocate_with = 'a');
+         INSERT INTO b SELECT generate_series(1, 9); INSERT INTO a SELECT generate_series(1, 9)",
+        "SELECT a FROM b ORDER BY a",
+    )
+}
+
+#[test]
 fn a_cutover_that_adds_a_not_valid_check_keeps_the_replicas() -> anyhow::Result<()> {
     let (cluster, owner) = cluster()?;
     owner.run(
