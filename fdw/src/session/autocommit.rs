@@ -19,7 +19,6 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use pg::error::ErrorFields;
 use pg::interrupts::check_for_interrupts;
@@ -28,15 +27,12 @@ use pg::{Error, SqlState, compat, emit, session, transaction};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::exchange::finish;
-use super::late_cancel::{LateCancel, hold_off_cancel};
+use super::late_cancel::{LateCancel, Unanswered, hold_off_cancel};
 use super::registry::{participants, slots};
 use super::session::{Request, start_time_portal};
 use super::slot::Slot;
 use crate::cluster_map::{self, Ended};
-use crate::transport::{Interrupts, Reply, Stop, Ticket, cancel_until};
-
-/// The timeout for the reply to a cancelled statement, after which the outcome is unknown.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::transport::{Reply, Ticket};
 
 thread_local! {
     static LOOKS_AHEAD: Cell<bool> = const { Cell::new(false) };
@@ -275,56 +271,5 @@ impl Slot {
         session.enter_single(&properties)?;
         let ticket = session.request(request, user.to_u32())?;
         Ok(Some((ticket, (session.id, session.transaction))))
-    }
-
-    /// Waits for the answer. A cancel is passed on and the answer waited for,
-    /// because only that tells whether the transaction was committed.
-    fn await_end(self: &Rc<Slot>, ticket: Ticket) -> Result<(), String> {
-        let gone = |e: Error| ErrorFields::from(e).message();
-        let mut is_cancelled = false;
-        loop {
-            let stop = {
-                let mut session = self.lease().map_err(gone)?;
-                let connection = &mut session.connection;
-                let outcome = if is_cancelled {
-                    let key = connection.cancel_key();
-                    let wait = |until| connection.wait_for(ticket, Some(until), Interrupts::Ignore);
-                    cancel_until(&key, Instant::now() + CANCEL_TIMEOUT, wait)
-                } else {
-                    connection.wait_for(ticket, None, Interrupts::Process)
-                };
-                match outcome {
-                    Ok(()) => return Ok(()),
-                    Err(stop) => stop,
-                }
-            };
-            match stop {
-                Stop::Lost(reason) => return Err(reason),
-                Stop::TimedOut => {
-                    let reason = "the server did not answer in time";
-                    self.lease().map_err(gone)?.connection.give_up(reason);
-                    return Err(reason.to_string());
-                }
-                // SAFETY: both flags are `sig_atomic_t` variables of this process.
-                Stop::Interrupted
-                    if unsafe { pg_sys::QueryCancelPending | pg_sys::ProcDiePending } != 0 =>
-                {
-                    is_cancelled = true;
-                }
-                Stop::Interrupted => check_for_interrupts(),
-            }
-        }
-    }
-}
-
-/// Guards a pending autocommit request, which no abort would clean up, since the session is in no transaction. If an
-/// error drops the guard, it gives the connection up, without I/O.
-struct Unanswered<'a>(&'a Rc<Slot>);
-
-impl Drop for Unanswered<'_> {
-    fn drop(&mut self) {
-        if let Ok(Some(mut session)) = self.0.try_lease() {
-            session.connection.give_up("a wait for its answer was broken off");
-        }
     }
 }

@@ -1,24 +1,22 @@
 //! The steps of [`cluster::commit`] in this backend's remote sessions.
 
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::commit::{Coordinator, Ending, Request, Unfinished, Vote};
 use cluster::txn::SECOND_PHASE_TIMEOUT;
 use pg::error::ErrorFields;
+use pg::interrupts::check_for_interrupts;
 use pg::strings::quote_literal;
 use pg::{Error, Report, SqlState, emit};
 use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::Target;
-use super::exchange::{collect, collect_until};
-use super::late_cancel::{LateCancel, hold_off_cancel};
+use super::exchange::{collect, collect_until, finish};
+use super::late_cancel::{LateCancel, Unanswered, hold_off_cancel};
 use super::session::Session;
 use super::slot::Slot;
 use crate::cluster_map::{self, Ended, PreparedParticipant};
-
-/// The timeout of a one-phase COMMIT, after which its outcome is unknown.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// This backend as the coordinator of its transaction, for one phase.
 #[derive(Default)]
@@ -80,12 +78,26 @@ impl Coordinator for ThisBackend {
 
     async fn commit_in_one_phase(&mut self, slot: &Rc<Slot>) -> Result<(), Error> {
         let Sent { ticket, sql, .. } = self.send(slot, Request::Commit)?;
-        hold_off_cancel(LateCancel::Keep);
-        let deadline = Instant::now() + COMMIT_TIMEOUT;
-        let reply = collect_until(slot, ticket, &sql, deadline).map_err(|e| match e {
-            Error::ConnectionLost { node, reason } => Error::OutcomeUnknown { node, reason },
-            other => other,
-        })?;
+        // Deferred checks may wait there for any time, and the locks on other nodes have to outlast them.
+        let unanswered = Unanswered(slot);
+        let arrived = slot.await_end(ticket);
+        std::mem::forget(unanswered);
+        let (notices, name, outcome) = {
+            let mut session = slot.lease()?;
+            let (notices, name) = (session.connection.take_notices(), session.name.clone());
+            let outcome = match arrived {
+                Ok(()) => finish(&mut session, ticket, sql.as_str(), Ok(())),
+                Err(reason) => Err(Error::OutcomeUnknown { node: name.to_string(), reason }),
+            };
+            (notices, name, outcome)
+        };
+        match outcome {
+            // The user's cancel takes precedence over the error that it has caused.
+            Err(Error::Remote { .. }) => check_for_interrupts(),
+            _ => hold_off_cancel(LateCancel::Keep),
+        }
+        notices.into_iter().for_each(|notice| emit(&ErrorFields::notice(&name, notice)));
+        let reply = outcome?;
         let mut session = slot.lease()?;
         if reply.tag.as_deref() != Some("COMMIT") {
             return Err(not_ended(&session.name, &sql));

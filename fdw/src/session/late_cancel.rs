@@ -4,8 +4,19 @@
 //! before the node's notices are shown, because PostgreSQL checks for interrupts after each message.
 
 use std::cell::Cell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
+use pg::Error;
+use pg::error::ErrorFields;
+use pg::interrupts::check_for_interrupts;
 use pgrx::pg_sys;
+
+use super::slot::Slot;
+use crate::transport::{Interrupts, Stop, Ticket, cancel_until};
+
+/// The timeout for the reply to a cancelled statement, after which the outcome is unknown.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What becomes of such a request if the transaction commits.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,6 +49,60 @@ pub fn resume_cancel(is_commit: bool) {
         pg_sys::QueryCancelHoldoffCount = pg_sys::QueryCancelHoldoffCount.saturating_sub(1);
         if late == LateCancel::Discard {
             pg_sys::QueryCancelPending = 0;
+        }
+    }
+}
+
+impl Slot {
+    /// Waits for the answer. A cancel is passed on and the answer waited for,
+    /// because only that tells whether the transaction was committed.
+    #[allow(unsafe_code)]
+    pub(super) fn await_end(self: &Rc<Slot>, ticket: Ticket) -> Result<(), String> {
+        let gone = |e: Error| ErrorFields::from(e).message();
+        let mut is_cancelled = false;
+        loop {
+            let stop = {
+                let mut session = self.lease().map_err(gone)?;
+                let connection = &mut session.connection;
+                let outcome = if is_cancelled {
+                    let key = connection.cancel_key();
+                    let wait = |until| connection.wait_for(ticket, Some(until), Interrupts::Ignore);
+                    cancel_until(&key, Instant::now() + CANCEL_TIMEOUT, wait)
+                } else {
+                    connection.wait_for(ticket, None, Interrupts::Process)
+                };
+                match outcome {
+                    Ok(()) => return Ok(()),
+                    Err(stop) => stop,
+                }
+            };
+            match stop {
+                Stop::Lost(reason) => return Err(reason),
+                Stop::TimedOut => {
+                    let reason = "the server did not answer in time";
+                    self.lease().map_err(gone)?.connection.give_up(reason);
+                    return Err(reason.to_string());
+                }
+                // SAFETY: both flags are `sig_atomic_t` variables of this process.
+                Stop::Interrupted
+                    if unsafe { pg_sys::QueryCancelPending | pg_sys::ProcDiePending } != 0 =>
+                {
+                    is_cancelled = true;
+                }
+                Stop::Interrupted => check_for_interrupts(),
+            }
+        }
+    }
+}
+
+/// Guards a pending request that commits, which an abort can neither undo nor clean up. If an
+/// error drops the guard, it gives the connection up, without I/O.
+pub struct Unanswered<'a>(pub &'a Rc<Slot>);
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        if let Ok(Some(mut session)) = self.0.try_lease() {
+            session.connection.give_up("a wait for its answer was broken off");
         }
     }
 }

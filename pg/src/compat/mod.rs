@@ -145,6 +145,7 @@ mod imported {
         pub fn pq_startmsgread();
         pub fn pq_peekbyte() -> ::core::ffi::c_int;
         pub fn pq_endmsgread();
+        pub fn pq_check_connection() -> bool;
     }
 }
 
@@ -182,6 +183,12 @@ pub fn disable_timeout(id: u32) {
 pub fn is_timeout_enabled(id: u32) -> bool {
     // SAFETY: only this process's main thread writes the state that is read.
     unsafe { imported::is_timeout_active(id) }
+}
+
+/// Whether the client has closed its connection. False in a process without a client.
+pub fn has_client_gone() -> bool {
+    // SAFETY: a backend with a client has the wait event set that the function polls.
+    unsafe { !pg_sys::MyProcPort.is_null() && !imported::pq_check_connection() }
 }
 
 /// The type of the client's next message, if it has already come. Between two

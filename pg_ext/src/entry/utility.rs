@@ -512,6 +512,8 @@ unsafe fn end_of_transaction(statement: *mut pg_sys::TransactionStmt) -> Result<
                 replicated::check_before_prepare()?;
                 recovery::record_part(&text_of((*statement).gid))?;
                 wait::wait_for_standby();
+            } else {
+                node_session::check_coordinator_waits()?;
             }
         }
         if (*statement).kind == TRANS_STMT_COMMIT_PREPARED {

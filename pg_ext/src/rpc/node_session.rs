@@ -203,6 +203,17 @@ pub fn finish_as_user() {
     leave_user();
 }
 
+/// Refuses a one-phase commit whose coordinator has gone while deferred checks have waited here. The row locks that
+/// protect the writes on other nodes have gone with it.
+pub fn check_coordinator_waits() -> Result<(), Report> {
+    if transaction::xid_if_any() == pg_sys::InvalidTransactionId || !pg::compat::has_client_gone() {
+        return Ok(());
+    }
+    let message = "the connection to the transaction's coordinator was lost before the commit";
+    Err(Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, message)
+        .hint("The transaction is rolled back. Its client may run it again."))
+}
+
 /// Returns to the node role. Raises nothing: transaction callbacks call it.
 #[allow(unsafe_code)]
 pub fn leave_user() {

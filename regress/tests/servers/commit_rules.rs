@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use regress::{Moment, Stop, TestCluster, eventually};
+use regress::{Moment, Stop, TestCluster, eventually, keys_on_node};
+
+use crate::waiting::{code_of, until};
 
 const BOUND: Duration = Duration::from_secs(30);
 const MOMENTS: [Moment; 2] = [Moment::Request, Moment::Reply];
@@ -134,6 +136,54 @@ fn a_one_phase_commit_without_an_answer_is_of_unknown_outcome_and_not_repeated()
         assert_eq!(code, Some("08007"), "{error:#}");
         assert_eq!(stage.value(2)?, committed, "{moment:?}");
     }
+    Ok(())
+}
+
+/// A transaction of node 1 writes node 2 alone, and its COMMIT waits there for a rival with the same deferred key. The
+/// rival rolls back after `during`, which gets the waiting process's id. Returns the answer and the rows that are kept.
+fn commit_behind_rival(
+    during: impl FnOnce(&TestCluster, i64) -> anyhow::Result<()>,
+) -> anyhow::Result<(anyhow::Result<()>, i64)> {
+    let cluster = TestCluster::up(3)?;
+    let (client, rival, watcher) =
+        (cluster.session(1)?, cluster.session(2)?, cluster.superuser(2)?);
+    client.run("CREATE TABLE d (id int UNIQUE INITIALLY DEFERRED) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let write = format!("BEGIN; INSERT INTO d VALUES ({})", keys_on_node(&cluster, "d", 2)?[0]);
+    rival.run(&write)?;
+    let pid = client.integer("SELECT pg_backend_pid()")?;
+    client.run(&write)?;
+    let commit = std::thread::spawn(move || client.run("COMMIT"));
+    until(&watcher, "count(*) = 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted")?;
+    let done = during(&cluster, pid);
+    rival.run("ROLLBACK")?;
+    done?;
+    until(
+        &watcher,
+        "count(*) = 0 FROM pg_stat_activity WHERE query = 'COMMIT' AND state = 'active'",
+    )?;
+    let leaf = watcher.value(
+        "SELECT format('shardman_data.%I', part_name) FROM shardman.parts WHERE node_id = 2",
+    )?;
+    Ok((
+        commit.join().expect("no panic"),
+        watcher.integer(&format!("SELECT count(*) FROM {leaf}"))?,
+    ))
+}
+
+#[test]
+fn a_one_phase_commit_that_waits_can_be_canceled() -> anyhow::Result<()> {
+    let (answer, rows) = commit_behind_rival(|cluster, pid| {
+        cluster.session(1)?.run(&format!("SELECT pg_cancel_backend({pid})"))?;
+        until(&cluster.superuser(2)?, "count(*) = 0 FROM pg_locks WHERE NOT granted")
+    })?;
+    assert_eq!((code_of(&answer), rows), (Some("57014"), 0));
+    Ok(())
+}
+
+#[test]
+fn a_one_phase_commit_that_waits_does_not_outlast_its_coordinator() -> anyhow::Result<()> {
+    let (answer, rows) = commit_behind_rival(|cluster, _| cluster.on_node("kill", 1).map(drop))?;
+    assert_eq!((answer.is_err(), rows), (true, 0));
     Ok(())
 }
 
