@@ -18,8 +18,22 @@ pub struct Subtransaction {
 
 /// Runs `work` in a transaction of its own with a snapshot. An error, returned
 /// or raised, rolls it back and is returned.
-#[allow(unsafe_code)]
 pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, Report> {
+    own_transaction(true, work)
+}
+
+/// Like [`in_transaction`], but the transaction is rolled back even if `work` succeeds.
+pub fn in_rolled_back_transaction<R>(
+    work: impl FnOnce() -> Result<R, Report>,
+) -> Result<R, Report> {
+    own_transaction(false, work)
+}
+
+#[allow(unsafe_code)]
+fn own_transaction<R>(
+    commits: bool,
+    work: impl FnOnce() -> Result<R, Report>,
+) -> Result<R, Report> {
     catching_errors(|| {
         // SAFETY: the worker is in no transaction; after an error `catching_errors` aborts the one that begins here.
         unsafe {
@@ -31,7 +45,10 @@ pub fn in_transaction<R>(work: impl FnOnce() -> Result<R, Report>) -> Result<R, 
         // SAFETY: this function has started the transaction and pushed the snapshot.
         unsafe {
             pg_sys::PopActiveSnapshot();
-            pg_sys::CommitTransactionCommand();
+            match commits {
+                true => pg_sys::CommitTransactionCommand(),
+                false => pg_sys::AbortCurrentTransaction(),
+            }
         }
         Ok(value)
     })

@@ -73,7 +73,9 @@ impl Kind for RemoveNode {
                 Ok(Next::Again)
             }
             State::Removing { connstr, name } => {
-                transaction::in_transaction(|| self.remove_from_log(&name))?;
+                // The transaction only holds locks. A commit would prepare a part on the removed node, which waits
+                // for followers that have left it.
+                transaction::in_rolled_back_transaction(|| self.remove_from_log(&name))?;
                 driving.save(&State::Telling { connstr, name })?;
                 Ok(Next::Again)
             }

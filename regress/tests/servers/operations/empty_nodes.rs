@@ -80,5 +80,6 @@ fn its_replicas_are_built_elsewhere_before_it_is_removed() -> anyhow::Result<()>
     drop(one);
     assert_eq!(admin.value("SELECT shardman.wait_cmd(shardman.rm_node(1))")?, "success");
     assert_eq!(admin.integer(&format!("SELECT {protected} AND node_id <> 1"))?, 4);
+    assert_eq!(cluster.superuser(1)?.integer("SELECT count(*) FROM pg_prepared_xacts")?, 0);
     Ok(())
 }
