@@ -91,9 +91,12 @@ pub trait Coordinator {
 
     /// Records how far a participant has come.
     fn set_ending(&mut self, session: &Self::Session, ending: Ending) -> Result<(), Self::Error>;
-    /// Sends a request without waiting.
-    fn send(&mut self, to: &Self::Session, request: Request<'_>)
-    -> Result<Self::Sent, Self::Error>;
+    /// Sends a request without waiting for its answer.
+    async fn send(
+        &mut self,
+        to: &Self::Session,
+        request: Request<'_>,
+    ) -> Result<Self::Sent, Self::Error>;
     /// Closes a session, which ends its transaction unless that is prepared.
     fn discard(&mut self, session: &Self::Session) -> Result<(), Self::Error>;
 
@@ -137,8 +140,10 @@ pub async fn before_commit<C: Coordinator>(
         coordinator.check_locks(locker).await?;
         coordinator.set_ending(locker, Ending::Late)?;
     }
-    let sent = readers.iter().map(|reader| coordinator.send(reader, Request::Commit));
-    let mut reading = sent.collect::<Result<Vec<_>, _>>()?;
+    let mut reading = Vec::with_capacity(readers.len());
+    for reader in &readers {
+        reading.push(coordinator.send(reader, Request::Commit).await?);
+    }
     if is_serializable {
         coordinator.await_readers(std::mem::take(&mut reading), false).await?;
     }
@@ -161,7 +166,7 @@ async fn prepare<C: Coordinator>(
     let mut sent = Vec::with_capacity(writers.len());
     for (writer, gid) in writers.iter().zip(&gids) {
         coordinator.set_ending(writer, Ending::PrepareSent(gid.clone()))?;
-        sent.push(coordinator.send(writer, Request::Prepare(gid))?);
+        sent.push(coordinator.send(writer, Request::Prepare(gid)).await?);
     }
     for ((writer, gid), sent) in writers.iter().zip(gids).zip(sent) {
         match coordinator.await_vote(sent).await? {
@@ -184,11 +189,13 @@ pub async fn after_commit<C: Coordinator>(
     for (session, ending) in participants {
         match ending {
             Ending::Prepared(gid) => prepared.push((
-                coordinator.send(&session, Request::CommitPrepared(&gid)),
+                coordinator.send(&session, Request::CommitPrepared(&gid)).await,
                 session,
                 gid,
             )),
-            Ending::Late => lockers.push((coordinator.send(&session, Request::Commit), session)),
+            Ending::Late => {
+                lockers.push((coordinator.send(&session, Request::Commit).await, session))
+            }
             // The transaction has begun too late to take part.
             Ending::None | Ending::PrepareSent(_) => coordinator.discard(&session)?,
         }

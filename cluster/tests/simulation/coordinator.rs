@@ -113,12 +113,14 @@ impl Coordinator for Transaction<'_> {
         Ok(())
     }
 
-    fn send(&mut self, to: &NodeId, request: Request<'_>) -> Result<Call<()>, Error> {
+    async fn send(&mut self, to: &NodeId, request: Request<'_>) -> Result<Call<()>, Error> {
+        self.process.step().await;
         Ok(self.request(*to, request))
     }
 
     fn discard(&mut self, node: &NodeId) -> Result<(), Error> {
-        self.send(node, Request::Rollback).map(drop)
+        self.request(*node, Request::Rollback);
+        Ok(())
     }
 
     async fn check_locks(&mut self, locker: &NodeId) -> Result<(), Error> {
@@ -165,7 +167,6 @@ impl Coordinator for Transaction<'_> {
     }
 
     async fn await_end(&mut self, sent: Call<()>) -> Result<(), Error> {
-        self.process.step().await;
         self.process.answer_to(sent).await
     }
 

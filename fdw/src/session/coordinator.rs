@@ -50,7 +50,7 @@ impl Coordinator for ThisBackend {
         Ok(())
     }
 
-    fn send(&mut self, slot: &Rc<Slot>, request: Request<'_>) -> Result<Sent, Error> {
+    async fn send(&mut self, slot: &Rc<Slot>, request: Request<'_>) -> Result<Sent, Error> {
         let is_second_phase = matches!(request, Request::CommitPrepared(_));
         if is_second_phase {
             pg::failpoint::reach("commit-decided");
@@ -77,7 +77,7 @@ impl Coordinator for ThisBackend {
     }
 
     async fn commit_in_one_phase(&mut self, slot: &Rc<Slot>) -> Result<(), Error> {
-        let Sent { ticket, sql, .. } = self.send(slot, Request::Commit)?;
+        let Sent { ticket, sql, .. } = self.send(slot, Request::Commit).await?;
         // Deferred checks may wait there for any time, and the locks on other nodes have to outlast them.
         let unanswered = Unanswered(slot);
         let arrived = slot.await_end(ticket);
