@@ -355,7 +355,11 @@ impl Protocol {
             world.has_decision_row &= is_committed || !self.has(Safeguard::OverruledRowIsDeleted);
         }
         let position = Default::default();
-        world.log = world.log.after(MetadataCommand::ReturnNode { node: COORDINATOR, position })?;
+        world.log = world.log.after(MetadataCommand::ReturnNode {
+            node: COORDINATOR,
+            position,
+            follows_outcome: true,
+        })?;
         world.copy = world.log.clone();
         Some(())
     }

@@ -100,6 +100,9 @@ pub enum MetadataCommand {
         node: NodeId,
         /// What the node has applied; it must be everything.
         position: DdlPosition,
+        /// Whether the node has deleted the decision rows that its failover has overruled. It must have if there is one.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        follows_outcome: bool,
     },
     /// Begins another epoch with the same active nodes, to announce an activation or to withdraw the announcement.
     AdvanceEpoch {

@@ -238,7 +238,14 @@ mod tests {
             [commits(&metadata, INCARNATION, 6), commits(&metadata, Incarnation(9), 5)],
             [Some(false); 2]
         );
-        metadata.apply(MetadataCommand::ReturnNode { node: FAILED, position: Default::default() });
+        let (node, position) = (FAILED, Default::default());
+        let back =
+            |follows_outcome| MetadataCommand::ReturnNode { node, position, follows_outcome };
+        assert_eq!(
+            metadata.apply(back(false)),
+            Outcome::Refused(Refusal::TakenOver { id: FAILED })
+        );
+        metadata.apply(back(true));
         assert_eq!(commits(&metadata, INCARNATION, 5), None);
         assert_eq!(record(5).since(), LogVersion(3));
     }

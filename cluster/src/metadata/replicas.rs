@@ -163,7 +163,11 @@ mod tests {
         }
         let refused = Outcome::Refused(Refusal::TakenOver { id: NODE });
         assert_eq!(tell(&mut metadata, note(10, 3, &[])), refused);
-        let back = MetadataCommand::ReturnNode { node: NODE, position: Default::default() };
+        let back = MetadataCommand::ReturnNode {
+            node: NODE,
+            position: Default::default(),
+            follows_outcome: false,
+        };
         assert_eq!(metadata.apply(back.clone()), refused);
         tell(&mut metadata, ReplicaCommand::EndTakeover);
         assert!(!metadata.is_replaceable(NODE));

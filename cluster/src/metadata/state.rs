@@ -229,7 +229,9 @@ impl Metadata {
             }
             MetadataCommand::AdmitNode { node, token } => self.admit_node(node, token),
             MetadataCommand::MarkDown { node } => self.mark_down(node),
-            MetadataCommand::ReturnNode { node, position } => self.return_node(node, position),
+            MetadataCommand::ReturnNode { node, position, follows_outcome } => {
+                self.return_node(node, position, follows_outcome)
+            }
             MetadataCommand::AdvanceEpoch { announces } => {
                 self.epoch += 1;
                 self.announced_epoch = announces.then_some(self.epoch);
@@ -498,12 +500,21 @@ impl Metadata {
         Ok(Outcome::Applied)
     }
 
-    fn return_node(&mut self, id: NodeId, position: DdlPosition) -> Result<Outcome, Refusal> {
+    fn return_node(
+        &mut self,
+        id: NodeId,
+        position: DdlPosition,
+        follows_outcome: bool,
+    ) -> Result<Outcome, Refusal> {
         let member = self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode { id })?;
         if member.state != NodeState::Down {
             return Err(Refusal::NotInState { id, wanted: NodeState::Down });
         }
-        if self.replica_nodes.get(&id).is_some_and(|replicas| replicas.are_taking_over) {
+        // A failover that promotes nothing is no schema change, so the position does not show that the node has missed it.
+        let has_missed_failover = self.failover_outcomes.contains_key(&id) && !follows_outcome;
+        if has_missed_failover
+            || self.replica_nodes.get(&id).is_some_and(|replicas| replicas.are_taking_over)
+        {
             return Err(Refusal::TakenOver { id });
         }
         if position < self.ddl.tail().position {

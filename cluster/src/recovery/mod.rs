@@ -14,6 +14,6 @@ mod server;
 
 pub use answer::{answer, decided_elsewhere};
 pub use failover::{FailoverDriver, Progress, Replica, fail_over};
-pub use outcome::{decided_by_failover, forget_overruled_decisions, record_outcome};
+pub use outcome::{decided_by_failover, prepare_return, record_outcome};
 pub use pass::{Tally, recover};
 pub use server::{Decision, Failure, Log, Peer, Prepared, Server};

@@ -5,6 +5,7 @@
 
 use super::server::{Failure, Server, member, survey};
 use crate::NodeId;
+use crate::ddl_log::DdlPosition;
 use crate::metadata::{FailoverOutcome, LogVersion, Metadata, MetadataCommand, ReplicaCommand};
 use crate::txn::{CoordinatorRecord, Gid, Incarnation, Listing, Verdict, decide};
 
@@ -95,17 +96,24 @@ pub async fn record_outcome<S: Server>(
     server.propose(step_of(metadata, failed, ReplicaCommand::RecordOutcome(outcome))).await
 }
 
-/// Deletes this node's decision rows that its failover has overruled. To be committed before the node
-/// becomes active again, since the log forgets the outcome then. False if the node cannot return yet.
-pub async fn forget_overruled_decisions<S: Server>(server: &mut S) -> Result<bool, S::Error> {
-    let (me, metadata) = (server.id(), server.local_metadata().await?);
-    let Some(outcome) = metadata.failover_outcome(me) else { return Ok(true) };
-    // A server that was frozen may still have a commit under way, whose row is not visible yet.
-    if server.is_deciding().await? {
-        return Ok(false);
+/// Deletes this node's decision rows that its failover has overruled, and returns the command that makes it active at
+/// `position`. The deletion has to be committed first, since the log forgets the outcome then. `None` if the node cannot
+/// return yet.
+pub async fn prepare_return<S: Server>(
+    server: &mut S,
+    position: DdlPosition,
+) -> Result<Option<MetadataCommand>, S::Error> {
+    let (node, metadata) = (server.id(), server.local_metadata().await?);
+    let outcome = metadata.failover_outcome(node);
+    if let Some(outcome) = outcome {
+        // A server that was frozen may still have a commit under way, whose row is not visible yet.
+        if server.is_deciding().await? {
+            return Ok(None);
+        }
+        let decided = server.decisions().await?.into_iter().map(|it| it.transaction);
+        let overruled: Vec<_> =
+            decided.filter(|it| it.coordinator == node && !outcome.commits(*it)).collect();
+        server.delete_decisions(&overruled).await?;
     }
-    let decided = server.decisions().await?.into_iter().map(|it| it.transaction);
-    let overruled: Vec<_> =
-        decided.filter(|it| it.coordinator == me && !outcome.commits(*it)).collect();
-    server.delete_decisions(&overruled).await.map(|()| true)
+    Ok(Some(MetadataCommand::ReturnNode { node, position, follows_outcome: outcome.is_some() }))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{LogVersion, MetadataCommand, ReplicaCommand, StandbyCommand};
-use cluster::recovery::{Log, fail_over, forget_overruled_decisions, recover};
+use cluster::recovery::{Log, fail_over, prepare_return, recover};
 use cluster::sharding::with_former_followers;
 use cluster::standby_sync::{Step, names_for};
 use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
@@ -74,9 +74,13 @@ async fn apply_log(mut process: Process) -> Result<(), Error> {
     {
         return Ok(());
     }
-    let forgets = process.world.has(Safeguard::OverruledRowsAreDeleted);
-    if !forgets || forget_overruled_decisions(&mut process).await? {
-        process.propose(MetadataCommand::ReturnNode { node, position: catalog.position }).await?;
+    let position = catalog.position;
+    let command = match process.world.has(Safeguard::OverruledRowsAreDeleted) {
+        true => prepare_return(&mut process, position).await?,
+        false => Some(MetadataCommand::ReturnNode { node, position, follows_outcome: true }),
+    };
+    if let Some(command) = command {
+        process.propose(command).await?;
     }
     Ok(())
 }

@@ -52,7 +52,9 @@ async fn mark(world: &World, leader: u64, metadata: &Metadata) {
             NodeState::Active if !is_there && node != node_id(leader) => {
                 MetadataCommand::MarkDown { node }
             }
-            NodeState::Down if is_there => MetadataCommand::ReturnNode { node, position },
+            NodeState::Down if is_there => {
+                MetadataCommand::ReturnNode { node, position, follows_outcome: false }
+            }
             _ => continue,
         };
         world.propose(command).await;

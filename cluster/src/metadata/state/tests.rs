@@ -39,7 +39,11 @@ fn the_epoch_counts_changes_of_the_active_nodes_alone() {
     for command in [
         MetadataCommand::ActivateNode { node: NodeId(2) },
         MetadataCommand::MarkDown { node: NodeId(2) },
-        MetadataCommand::ReturnNode { node: NodeId(2), position: DdlPosition(0) },
+        MetadataCommand::ReturnNode {
+            node: NodeId(2),
+            position: DdlPosition(0),
+            follows_outcome: false,
+        },
         MetadataCommand::RemoveNode { node: NodeId(2) },
     ] {
         let before = metadata.epoch();
@@ -353,8 +357,11 @@ fn a_node_that_is_down_loses_its_token_and_returns_when_it_has_caught_up() {
     assert_eq!(append(&mut metadata, lost), refused);
     let current = token(&mut metadata, 1);
     append(&mut metadata, current);
-    let back =
-        |position| MetadataCommand::ReturnNode { node: NodeId(2), position: DdlPosition(position) };
+    let back = |position| MetadataCommand::ReturnNode {
+        node: NodeId(2),
+        position: DdlPosition(position),
+        follows_outcome: false,
+    };
     let behind = Outcome::Refused(DdlRefusal::Behind { node: NodeId(2) }.into());
     assert_eq!(metadata.apply(back(0)), behind);
     assert_eq!(metadata.apply(back(1)), Outcome::Applied);

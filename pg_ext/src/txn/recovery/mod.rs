@@ -19,7 +19,7 @@ use crate::node::{incarnation, outages};
 pub use decision::{record_commit, record_part};
 pub use local::prepared_here;
 pub use lockers::{hold_off_promotion, wait_for_lockers};
-pub use protocols::{decided_elsewhere, forget_overruled_decisions, record_outcome};
+pub use protocols::{decided_elsewhere, prepare_return, record_outcome};
 pub use unblocker::{Unblocker, evict_blockers, mark_finishing};
 
 /// Registers the worker and what has to happen at each start of the server.

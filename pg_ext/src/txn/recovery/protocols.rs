@@ -1,7 +1,8 @@
 //! Runs the protocols of `cluster::recovery` on this server, in the current transaction.
 
 use cluster::NodeId;
-use cluster::metadata::Metadata;
+use cluster::ddl_log::DdlPosition;
+use cluster::metadata::{Metadata, MetadataCommand};
 use cluster::protocol::block_on;
 use cluster::recovery::{self, Tally};
 use cluster::txn::{Answer, Gid, Incarnation};
@@ -52,12 +53,13 @@ pub fn record_outcome(
     ))
 }
 
-/// See [`recovery::forget_overruled_decisions`]. Fails while the node cannot return.
-pub fn forget_overruled_decisions() -> Result<(), Report> {
-    if block_on(recovery::forget_overruled_decisions(&mut ThisServer::new(
-        &mut Sessions::default(),
-    )?))? {
-        return Ok(());
+/// See [`recovery::prepare_return`]. Fails while the node cannot return.
+pub fn prepare_return(position: DdlPosition) -> Result<MetadataCommand, Report> {
+    let mut sessions = Sessions::default();
+    if let Some(command) =
+        block_on(recovery::prepare_return(&mut ThisServer::new(&mut sessions)?, position))?
+    {
+        return Ok(command);
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,

@@ -76,10 +76,9 @@ impl Queue {
             && !serving::has_stepped_down()
             && !log_client::local_metadata()?.is_failing_over(me)
         {
-            in_transaction(recovery::forget_overruled_decisions)?;
+            let command = in_transaction(|| recovery::prepare_return(position))?;
             shard_map::compare(&own)?;
-            let returned =
-                replicated::catch_up(&own, MetadataCommand::ReturnNode { node: me, position });
+            let returned = replicated::catch_up(&own, command);
             sequence::discard_all_blocks();
             returned?;
         }
