@@ -15,7 +15,7 @@ mod work;
 
 pub use campaign::{Campaign, CampaignStep};
 pub use change::{Change, Malformed, Relation, Tuple, Value, decode};
-pub use commit_copy::{CopyWork, EmptyReplica, RowBatch, StoredPart, mark_name, marked_partition};
+pub use commit_copy::{CopyWork, EmptyReplica, RowBatch, StoredPart};
 pub use copied::CopiedSnapshot;
 pub use pins::{Pin, open_nodes, owed_to_pins, plan_around};
 pub use plan::{Balance, Group, PlannedMove, choose_next};

@@ -8,6 +8,7 @@ mod definition;
 mod exchange;
 mod failover;
 mod leaf_name;
+mod marks;
 mod options;
 mod placement;
 mod polarx_options;
@@ -31,6 +32,7 @@ pub use failover::{
 pub use leaf_name::{
     LEAF_SCHEMA, LONGEST_NAME, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,
 };
+pub use marks::{mark_name, marked_partition};
 pub use options::{
     MAX_PARTITIONS, MAX_REPLICAS, OptionError, Requested, RequestedDistribution, RequestedRanges,
     StorageParameter, separate_options,

@@ -2,8 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use cluster::rebalance::{Change, Lsn, Malformed, Piece, decode, marked_partition, messages};
-use cluster::sharding::{LeafName, REPLICA_SCHEMA};
+use cluster::rebalance::{Change, Lsn, Malformed, Piece, decode, messages};
+use cluster::sharding::{LeafName, REPLICA_SCHEMA, marked_partition};
 use cluster::txn::Gid;
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::Report;

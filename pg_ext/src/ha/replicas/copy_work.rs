@@ -1,7 +1,7 @@
 //! The steps that sources and replica nodes take for `commit_copy`, in the transaction that changes the table.
 
-use cluster::rebalance::{CopyWork, EmptyReplica, Lsn, StoredPart, mark_name};
-use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA};
+use cluster::rebalance::{CopyWork, EmptyReplica, Lsn, StoredPart};
+use cluster::sharding::{LEAF_SCHEMA, MOVING_SCHEMA, REPLICA_SCHEMA, mark_name};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::json::{read_answer, to_json};
 use pg::relation::{check_owner, printed_name};
