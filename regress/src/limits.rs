@@ -12,11 +12,13 @@ use std::path::Path;
 
 use crate::errors::{refusals, sources};
 
-/// Refusals that limit no statement of a user: guards of internal functions, and checks that should never fail.
-const NO_LIMITS: [&str; 5] = [
+/// Refusals that limit no statement of a user: guards of internal functions, checks that should never fail, and work
+/// that has a fallback.
+const NO_LIMITS: [&str; 6] = [
     "outside of a statement from another node",
     "this function is for ",
     "cannot return the state of an aggregate",
+    "cannot copy … in batches",
     "cannot send the password of a role",
     "written by another version of shardman",
 ];
