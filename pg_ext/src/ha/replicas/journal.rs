@@ -73,9 +73,15 @@ impl Journal {
     }
 }
 
-/// Whether there is a journal for `source`.
-pub fn exists(source: NodeId) -> bool {
-    path(source).exists()
+/// The nodes for which there is a journal.
+pub fn sources() -> Result<Vec<NodeId>, Report> {
+    let mut sources = Vec::new();
+    for entry in std::fs::read_dir(folder()).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        sources
+            .extend(name.to_str().and_then(|it| it.strip_prefix(PREFIX)?.parse().ok()).map(NodeId));
+    }
+    Ok(sources)
 }
 
 /// Removes the journal of `source`, unless a process has it open.
@@ -85,11 +91,7 @@ pub fn remove(source: NodeId) -> Result<(), Report> {
 
 /// Removes the journals of all sources.
 pub fn remove_all() -> Result<(), Report> {
-    std::fs::read_dir(folder()).map_err(failed)?.try_for_each(|entry| {
-        let name = entry.map_err(failed)?.file_name();
-        let source = name.to_str().and_then(|it| it.strip_prefix(PREFIX)?.parse().ok());
-        source.map(NodeId).map_or(Ok(()), remove)
-    })
+    sources()?.into_iter().try_for_each(remove)
 }
 
 /// What the names of journals begin with.

@@ -59,7 +59,7 @@ impl Launcher {
             if is_member { in_transaction(sources)? } else { Default::default() };
         self.workers.reap();
         for other in others {
-            if !self.workers.contains(other) && journal::exists(other) {
+            if !self.workers.contains(other) {
                 // In this order: a journal that is gone while something of it was applied is a loss.
                 in_transaction(|| {
                     decisions::delete_released(other)?;
@@ -106,7 +106,7 @@ impl Launcher {
     }
 }
 
-/// The active nodes that this one has to follow, and the nodes that it does not follow.
+/// The active nodes that this one has to follow, and the nodes, also removed ones, whose journals it does not need.
 fn sources() -> Result<(BTreeSet<NodeId>, Vec<NodeId>), Report> {
     if !is_installed() {
         return Ok(Default::default());
@@ -114,8 +114,7 @@ fn sources() -> Result<(BTreeSet<NodeId>, Vec<NodeId>), Report> {
     let registry = registry()?;
     decisions::release_unused(&(&local::sources_of_replicas()? | &decisions::wanted()?))?;
     let held = local::sources()?;
-    let members = registry.members().iter();
-    let others = members.map(|member| member.id).filter(|it| !held.contains(it)).collect();
+    let others = journal::sources()?.into_iter().filter(|it| !held.contains(it)).collect();
     let is_active = |node: &NodeId| registry.member(*node).is_some_and(|member| member.is_active);
     Ok((held.into_iter().filter(is_active).collect(), others))
 }
