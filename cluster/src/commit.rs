@@ -2,8 +2,6 @@
 //!
 //! PostgreSQL calls [`before_commit`], writes the local commit record, which decides, and calls [`after_commit`]. After
 //! an error before that record, each participant is sent its [`Ending::rollback`].
-// Neither a backend nor the simulator has a second thread, so no future has to be `Send`.
-#![allow(async_fn_in_trait)]
 
 /// How far the end of a participant's transaction has come.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,8 @@
 //! Nothing here does I/O, reads a clock or links a PostgreSQL symbol, so every
 //! decision of the cluster is a unit test that runs in microseconds.
 #![forbid(unsafe_code)]
+// Protocols run in one thread, in backends and in tests, so no future has to be `Send`.
+#![allow(async_fn_in_trait)]
 
 pub mod advisory;
 pub mod coming_from;

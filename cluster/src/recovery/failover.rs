@@ -1,6 +1,4 @@
 //! The steps of a failover to replicas: plan, fence, outcome and promotion.
-// See `server`.
-#![allow(async_fn_in_trait)]
 
 use super::outcome::{RECORDS_OUTCOMES, step_of};
 use super::server::Log;

@@ -1,5 +1,5 @@
-//! The [protocols](crate::protocol) of recovery and of a failover to replicas, over the traits [`Server`] and
-//! [`FailoverDriver`].
+//! The [protocols](crate::protocol) of recovery and of a failover to replicas or a standby, over the traits [`Server`],
+//! [`FailoverDriver`] and [`Candidate`].
 //!
 //! Each node finishes the transactions that it has coordinated (`pass`). Of those that it takes part in and whose
 //! coordinator cannot be asked, it asks the other participants (`orphans`, `answer`). After a failover (`failover`) the
@@ -11,9 +11,11 @@ mod orphans;
 mod outcome;
 mod pass;
 mod server;
+mod standby;
 
 pub use answer::{answer, decided_elsewhere};
 pub use failover::{FailoverDriver, Progress, Replica, fail_over};
 pub use outcome::{decided_by_failover, prepare_return, record_outcome};
 pub use pass::{Tally, recover};
 pub use server::{Decision, Failure, Log, Peer, Prepared, Server};
+pub use standby::{Candidate, ask_for_place};

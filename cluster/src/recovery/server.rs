@@ -1,6 +1,4 @@
 //! What recovery asks of the server on which it runs.
-// Neither a backend nor the simulator has a second thread, so no future has to be `Send`.
-#![allow(async_fn_in_trait)]
 
 use crate::ddl_log::Fate;
 use crate::metadata::{Metadata, MetadataCommand};

@@ -115,6 +115,10 @@ pub struct Disk {
     pub standby: Option<Replicas>,
     /// The last incarnation of the server that this one has replaced.
     pub forgotten: u64,
+    /// Whether this server answers for those incarnations.
+    pub has_inherited: bool,
+    /// Whether the log has given the node's place to the standby, so that this server is fenced for good.
+    pub is_replaced: bool,
     /// The entries of the metadata log that the node has applied, and that its catalogue shows.
     pub applied: usize,
     pub catalog: usize,

@@ -109,7 +109,7 @@ impl Server for Process {
         let state = CoordinatorState {
             incarnation: node.incarnation,
             remembers_incarnation: of.incarnation.0 > node.disk.forgotten
-                || self.world.has(Safeguard::StandbyInherits),
+                || node.disk.has_inherited,
             next_xid: node.memory.last_xid + 1,
             is_running: node.memory.backends.contains_key(&of.xid),
         };

@@ -1,21 +1,23 @@
 //! Physical standbys: receiving a node's WAL, and taking its place.
 //!
-//! A node is one server at a time. The replaced one must have lost its lease, and stops at the promotion.
+//! A node is one server at a time. The replaced one must have lost its lease, and stops when the log replaces it.
 
 use std::rc::Rc;
 
 use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, StandbyCommand};
+use cluster::recovery::{Candidate, ask_for_place};
 use cluster::txn::Incarnation;
 
 use crate::executor::Time;
 use crate::postgres::{Disk, Replicas};
-use crate::process::Process;
-use crate::world::World;
+use crate::process::{Error, Process};
+use crate::world::{Safeguard, World};
 
 /// Stands for a node's standby among its followers. No node has this id.
 pub const STANDBY: NodeId = NodeId(0);
 const POLL_INTERVAL: Time = 40;
+const LONGEST_PROMOTION: Time = 2000;
 
 /// Gives a node a standby, which works until it is promoted.
 pub fn add(world: &Rc<World>, node: NodeId) {
@@ -27,11 +29,13 @@ pub fn add(world: &Rc<World>, node: NodeId) {
     disk.standby = Some(Replicas { tables: disk.tables.clone(), received: 0 });
     let owned = world.clone();
     world.executor.spawn(None, async move {
-        while !takes_place(&owned, node) {
+        let mut standby = Standby { world: &owned, node, drawn: None, has_inherited: false };
+        while ask_for_place(&mut standby).await != Ok(true) {
             receive(&owned, node);
             owned.executor.sleep(POLL_INTERVAL).await;
         }
-        promote(&owned, node);
+        owned.executor.sleep(owned.executor.within(0..LONGEST_PROMOTION)).await;
+        promote(&owned, node, standby.has_inherited);
     });
 }
 
@@ -53,19 +57,67 @@ fn receive(world: &World, node: NodeId) {
     standby.received = disk.wal.len();
 }
 
-fn takes_place(world: &World, node: NodeId) -> bool {
-    let incarnation = Incarnation(world.node(node).incarnation.0 + 1);
-    let command = StandbyCommand::TakePlace { incarnation, name: STANDBY.to_string() };
-    !world.latest().is_active(node)
-        && world.ids.iter().any(|other| *other != node && world.reaches_log(*other))
-        && world.append(MetadataCommand::Standby { node, command })
+struct Standby<'a> {
+    world: &'a Rc<World>,
+    node: NodeId,
+    drawn: Option<Incarnation>,
+    has_inherited: bool,
 }
 
-/// The new server has the WAL that it has received, and neither slots nor journals nor the record of incarnations.
-fn promote(world: &Rc<World>, id: NodeId) {
+impl Candidate for Standby<'_> {
+    type Error = Error;
+
+    fn has_drawn(&mut self) -> Result<bool, Error> {
+        Ok(self.drawn.is_some() && self.world.has(Safeguard::StandbyAsksAgain))
+    }
+
+    fn draw_incarnation(&mut self) -> Result<Incarnation, Error> {
+        Ok(*self.drawn.get_or_insert(Incarnation(self.world.node(self.node).incarnation.0 + 1)))
+    }
+
+    fn forget_incarnation(&mut self) -> Result<(), Error> {
+        self.drawn = None;
+        Ok(())
+    }
+
+    fn inherit_earlier(&mut self, _: Incarnation) -> Result<(), Error> {
+        self.has_inherited = self.world.has(Safeguard::StandbyInherits);
+        Ok(())
+    }
+
+    async fn may_take_place(&mut self) -> Result<bool, Error> {
+        let latest = self.world.latest();
+        Ok(!latest.is_active(self.node) && latest.metadata.has_standby_in_sync(self.node))
+    }
+
+    async fn take_place(&mut self, incarnation: Incarnation) -> Result<bool, Error> {
+        let (world, node) = (self.world, self.node);
+        if !world.ids.iter().any(|other| *other != node && world.reaches_log(*other)) {
+            return Err(Error::NoAnswer);
+        }
+        // Real incarnations are times, so that of a server which has started since is not the drawn one.
+        if world.node(node).incarnation >= incarnation {
+            return Ok(false);
+        }
+        let command = StandbyCommand::TakePlace { incarnation, name: STANDBY.to_string() };
+        let is_given = world.append(MetadataCommand::Standby { node, command });
+        if is_given {
+            stop_replaced(world, node);
+        }
+        if world.executor.one_in(4) { Err(Error::NoAnswer) } else { Ok(is_given) }
+    }
+}
+
+fn stop_replaced(world: &Rc<World>, id: NodeId) {
     if world.node(id).is_running && Process::new(world, id).has_lease() {
         world.history.borrow_mut().fail(format!("node {id} has a lease when it is replaced"));
     }
+    let mut node = world.node(id);
+    (node.is_running, node.disk.is_replaced) = (false, true);
+}
+
+/// The new server has the WAL that it has received, and neither slots nor journals nor the record of incarnations.
+fn promote(world: &Rc<World>, id: NodeId, has_inherited: bool) {
     world.history.borrow_mut().promoted_standbys += 1;
     world.faults.borrow_mut().lost.take_if(|lost| *lost == id);
     // A promotion of replicas that the log has decided was prepared on their node, and so on its standby.
@@ -85,8 +137,17 @@ fn promote(world: &Rc<World>, id: NodeId) {
     let Replicas { tables, received } = standby.expect("not promoted");
     wal.truncate(received);
     let forgotten = node.incarnation.0;
-    node.disk =
-        Disk { wal, tables, replicas, last_xid, applied, catalog, forgotten, ..Disk::default() };
+    node.disk = Disk {
+        wal,
+        tables,
+        replicas,
+        last_xid,
+        applied,
+        catalog,
+        forgotten,
+        has_inherited,
+        ..Disk::default()
+    };
     node.frozen_until = 0;
     drop(node);
     world.start(id);

@@ -42,10 +42,12 @@ pub enum Safeguard {
     OverruledRowsAreDeleted,
     /// A promoted standby answers for the incarnations of its primary.
     StandbyInherits,
+    /// A standby repeats a request for its promotion whose answer was lost.
+    StandbyAsksAgain,
 }
 
 impl Safeguard {
-    pub const ALL: [Safeguard; 9] = [
+    pub const ALL: [Safeguard; 10] = [
         Safeguard::LeaseExpiresFirst,
         Safeguard::ClientsEndFirst,
         Safeguard::SilenceAfterTermination,
@@ -55,6 +57,7 @@ impl Safeguard {
         Safeguard::PromiseBinds,
         Safeguard::OverruledRowsAreDeleted,
         Safeguard::StandbyInherits,
+        Safeguard::StandbyAsksAgain,
     ];
 }
 
@@ -130,6 +133,9 @@ impl World {
     }
 
     pub fn start(self: &Rc<World>, id: NodeId) {
+        if self.node(id).disk.is_replaced {
+            return;
+        }
         self.event(format!("node {id} starts"));
         self.node(id).start(self.now());
         workers::start(self, id);

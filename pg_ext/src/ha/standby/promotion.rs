@@ -3,6 +3,9 @@
 use std::fs::File;
 
 use cluster::NodeId;
+use cluster::protocol::block_on;
+use cluster::recovery::{Candidate, ask_for_place};
+use cluster::txn::Incarnation;
 use pg::Report;
 use pg::session::{data_directory, is_standby};
 use pg::transaction::in_transaction;
@@ -19,7 +22,7 @@ use crate::timeouts::{STANDBY_PROMOTION_POLL_INTERVAL, STANDBY_PROMOTION_QUERY_T
 
 /// Waits until this server is promoted. Returns false if it is shut down first.
 pub fn wait_until_promoted() -> bool {
-    let (mut candidate, mut has_place) = (Candidate::default(), false);
+    let (mut others, mut has_place) = (OtherNodes::default(), false);
     while is_standby() {
         if !worker::wait(WaitEvent::Promotion, STANDBY_PROMOTION_POLL_INTERVAL) {
             return false;
@@ -27,9 +30,9 @@ pub fn wait_until_promoted() -> bool {
         worker::reread_settings();
         if !has_place {
             // Usually an error means that the node that was asked is down. The next one is asked then.
-            match in_transaction(|| candidate.ask()) {
+            match in_transaction(|| others.ask()) {
                 Ok(answer) => has_place = answer,
-                Err(_) => candidate.sessions = AutonomousPool::default(),
+                Err(_) => others.sessions = AutonomousPool::default(),
             }
             if has_place {
                 log!("shardman: this standby takes the place of its node");
@@ -44,13 +47,13 @@ pub fn wait_until_promoted() -> bool {
 }
 
 #[derive(Default)]
-struct Candidate {
+struct OtherNodes {
     sessions: AutonomousPool,
     /// How many nodes have been tried.
     tried: usize,
 }
 
-impl Candidate {
+impl OtherNodes {
     /// Whether the log has given the node's place to this server.
     fn ask(&mut self) -> Result<bool, Report> {
         let Some(identity) = my_identity_if_any()? else { return Ok(false) };
@@ -63,22 +66,45 @@ impl Candidate {
         let turn = self.tried;
         self.tried += 1;
         let Some(session) = session(&mut self.sessions, node, turn)? else { return Ok(false) };
-        // The log may have accepted an incarnation that was drawn earlier, before a lost answer or a restart.
-        if incarnation::drawn_incarnation().map_err(incarnation_file_error)?.is_none()
-            && !session.call("may_take_place", &[&node, &name])?.one::<bool>()?
-        {
-            self.tried = turn;
-            return Ok(false);
-        }
-        let incarnation = incarnation::draw_incarnation().map_err(incarnation_file_error)?;
-        let is_given: bool = session.call("take_place", &[&node, &name, &incarnation.0])?.one()?;
+        let is_given = block_on(ask_for_place(&mut ThisStandby { node, name, session }))?;
         self.tried = turn;
-        match is_given {
-            true => incarnation::inherit_earlier(incarnation),
-            false => incarnation::forget_drawn_incarnation(),
-        }
-        .map_err(incarnation_file_error)?;
         Ok(is_given)
+    }
+}
+
+/// This server, with a session on another node.
+struct ThisStandby<'a> {
+    node: NodeId,
+    /// The name under which it receives the node's WAL.
+    name: String,
+    session: &'a mut AutonomousConnection,
+}
+
+impl Candidate for ThisStandby<'_> {
+    type Error = Report;
+
+    fn has_drawn(&mut self) -> Result<bool, Report> {
+        Ok(incarnation::drawn_incarnation().map_err(incarnation_file_error)?.is_some())
+    }
+
+    fn draw_incarnation(&mut self) -> Result<Incarnation, Report> {
+        incarnation::draw_incarnation().map_err(incarnation_file_error)
+    }
+
+    fn forget_incarnation(&mut self) -> Result<(), Report> {
+        incarnation::forget_drawn_incarnation().map_err(incarnation_file_error)
+    }
+
+    fn inherit_earlier(&mut self, own: Incarnation) -> Result<(), Report> {
+        incarnation::inherit_earlier(own).map_err(incarnation_file_error)
+    }
+
+    async fn may_take_place(&mut self) -> Result<bool, Report> {
+        self.session.call("may_take_place", &[&self.node, &self.name])?.one()
+    }
+
+    async fn take_place(&mut self, incarnation: Incarnation) -> Result<bool, Report> {
+        self.session.call("take_place", &[&self.node, &self.name, &incarnation.0])?.one()
     }
 }
 
