@@ -1,8 +1,8 @@
 //! How protocols are written.
 //!
 //! A protocol is an `async` function over a trait whose methods are its steps, and thus a state machine that stops at
-//! every step. A backend carries each step out at once. The simulator in `cluster/tests/simulation` lets anything happen
-//! between two of them.
+//! every step. A backend carries each step out at once. The simulator in `cluster/tests/simulation` and the models in
+//! `cluster/tests/models` let anything happen between two of them.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};

@@ -1,51 +1,30 @@
 //! The advisory locks that this session holds, and whether it still does.
 //!
-//! A node frees a lock when it restarts or loses the session that took it. Each statement and each
-//! commit checks that enough nodes are left, and fails with 55000 if another session may have had the
-//! lock meanwhile.
+//! Each statement and each commit fails with 55000 if another session may have had one of them meanwhile.
 //!
 //! Another node holds a session-level lock only once, however often the session has taken it. So a release can be
 //! repeated if a cancel has left the outcome of a request unknown.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::time::Instant;
 
 use cluster::NodeId;
-use cluster::advisory::keeps_others_out;
+use cluster::advisory::{self, Locker, Nodes, Place};
+use cluster::protocol::block_on;
 use fdw::session;
 use pg::guc::with_settings;
 use pg::transaction::Subtransaction;
 use pg::{Report, compat, transaction};
 use pgrx::prelude::*;
 
-use super::{Lock, Nodes};
+use super::{Lock, current_nodes};
 use crate::txn::snapshot;
 
 /// After a failed connection to a node that is marked down, the next attempt waits so many times as long
 /// as that one took. A node that has vanished costs a whole connection timeout.
 const BACKOFF_FACTOR: u32 = 20;
 
-/// A node that holds a lock for this session.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Place {
-    node: NodeId,
-    /// The id of the session with that node; `None` for this node.
-    session: Option<u64>,
-}
-
-/// One acquisition of a lock.
-#[derive(Clone)]
-pub(super) struct Held {
-    lock: Lock,
-    places: Vec<Place>,
-    /// The nesting level of the transaction that the lock ends with; `None` for a session-level lock.
-    level: Option<i32>,
-    /// The nodes on which the lock's guard is held until the transaction ends.
-    guarded: Vec<NodeId>,
-    /// `serving::lease_term` at the last check.
-    lease_term: Option<u64>,
-}
+type Held = advisory::Held<Lock>;
 
 thread_local! {
     /// This session's locks, in the order in which they were taken.
@@ -60,132 +39,153 @@ thread_local! {
     static NEXT_ATTEMPT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-impl Place {
-    /// The place of a lock that a node has just granted.
-    pub(super) fn of(node: NodeId, nodes: &Nodes) -> Result<Place, Report> {
-        if node == nodes.me {
+/// This backend's session, on the node with that id.
+pub(super) struct ThisSession(pub NodeId);
+
+impl ThisSession {
+    /// The place of a lock that a node grants now.
+    pub(super) fn place(&self, node: NodeId) -> Result<Place, Report> {
+        if node == self.0 {
             return Ok(Place { node, session: None });
         }
         Ok(Place { node, session: Some(session::for_node(node)?.id()?) })
     }
+}
 
-    /// Whether the session with its node is still open, as far as is known without asking.
-    fn is_open(self) -> bool {
-        self.session.is_none_or(|session| session::is_open(self.node, session))
+impl Locker for ThisSession {
+    type Lock = Lock;
+    type Error = Report;
+
+    fn with_held<T>(&mut self, work: impl FnOnce(&mut Vec<Held>) -> T) -> T {
+        HELD.with_borrow_mut(work)
     }
 
-    /// Whether the session with its node still answers.
-    fn answers(self) -> Result<bool, Report> {
-        Ok(self.session.map_or(Ok(true), |session| session::answers(self.node, session))?)
+    fn nodes(&mut self) -> Result<Option<Nodes>, Report> {
+        current_nodes()
     }
 
-    /// Whether this place holds a session-level lock that `is_meant`.
-    fn holds(self, is_meant: impl Fn(Lock) -> bool) -> bool {
-        let is_here = |held: &Held| held.level.is_none() && held.places.contains(&self);
-        HELD.with_borrow(|all| all.iter().any(|held| is_here(held) && is_meant(held.lock)))
-    }
-
-    /// Takes a session-level lock on another node, without waiting. Returns whether it was free.
-    fn hold(self, lock: Lock) -> Result<bool, Report> {
-        if self.holds(|it| it == lock) {
-            return Ok(true);
+    fn give_up(&mut self, lost: Vec<Held>) -> Report {
+        LOST.set(Some(lost[0].lock));
+        let mut report = lock_lost(lost[0].lock);
+        for held in lost.into_iter().filter(|held| held.level.is_none()) {
+            if let Err(failure) = release(held) {
+                report = report.detail(format!(
+                    "What was left of it could not be released: {}.",
+                    failure.message
+                ));
+            }
         }
-        if TO_RELEASE.with_borrow(|all| all.contains(&(lock, self))) {
-            self.release(lock)?;
-        }
-        session::for_node(self.node)?.keep(true)?;
-        self.schedule_release(lock);
-        let is_taken = lock.call_on(self.node, "hold_advisory_lock", Some(false))?;
-        self.unschedule_release(lock);
-        if !is_taken {
-            self.free_unused_session()?;
-        }
-        Ok(is_taken)
+        report
     }
 
-    /// Carries out a scheduled release. Returns whether the node had the lock.
-    fn release(self, lock: Lock) -> Result<bool, Report> {
-        if !self.is_open() {
-            self.unschedule_release(lock);
-            return Ok(false);
+    async fn take(&mut self, lock: Lock, node: NodeId, waits: bool) -> Result<bool, Report> {
+        match node == self.0 {
+            true => Ok(lock.acquire(false, waits)),
+            false => lock.call_on(node, "take_advisory_lock", Some(waits)),
         }
-        // The node warns if an interrupted request has not left the lock there.
-        let was_held = with_settings(&[("client_min_messages", "error")], || {
-            lock.call_on(self.node, "release_advisory_lock", None)
-        })?;
-        self.unschedule_release(lock);
-        self.free_unused_session()?;
-        Ok(was_held)
     }
 
-    /// Has the next statement release the lock, if this one fails to.
-    fn schedule_release(self, lock: Lock) {
-        // Internal queries of this statement must not do so in the middle of a request.
-        CHECKED_IN.set(current_statement());
-        self.unschedule_release(lock);
-        TO_RELEASE.with_borrow_mut(|all| all.push((lock, self)));
+    async fn take_guard(&mut self, lock: Lock, node: NodeId, waits: bool) -> Result<bool, Report> {
+        self.take(lock.guard(), node, waits).await
     }
 
-    fn unschedule_release(self, lock: Lock) {
-        TO_RELEASE.with_borrow_mut(|all| all.retain(|it| *it != (lock, self)));
+    async fn hold(&mut self, lock: Lock, node: NodeId) -> Result<Option<Place>, Report> {
+        let place = self.place(node)?;
+        let is_taken =
+            if node == self.0 { lock.acquire(true, false) } else { hold_at(place, lock)? };
+        Ok(is_taken.then_some(place))
     }
 
-    /// Lets other clients use the session with the node, unless it may hold a lock.
-    fn free_unused_session(self) -> Result<(), Report> {
-        if !self.holds(|_| true) && TO_RELEASE.with_borrow(|all| all.iter().all(|it| it.1 != self))
-        {
-            session::for_node(self.node)?.keep(false)?;
-        }
-        Ok(())
+    async fn can_use(&mut self, node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
+        // At higher isolation levels a transaction can use only the nodes of its snapshot.
+        let may_use = transaction::isolation() < pg_sys::XACT_REPEATABLE_READ
+            || (snapshot::is_of_the_cluster() && nodes.active.contains(&node));
+        Ok(node == self.0 || (may_use && is_reachable(node, nodes)?))
+    }
+
+    async fn is_gone(&mut self, place: Place, must_answer: bool) -> Result<bool, Report> {
+        let Some(session) = place.session else { return Ok(false) };
+        Ok(!is_open(place) || (must_answer && !session::answers(place.node, session)?))
     }
 }
 
-impl Held {
-    pub(super) fn of_transaction(lock: Lock, places: Vec<Place>, nodes: &Nodes) -> Held {
-        let (guarded, lease_term) = (nodes.active.clone(), nodes.lease_term);
-        Held { lock, places, level: Some(transaction::nest_level()), guarded, lease_term }
-    }
+/// Whether the session with a place's node is still open, as far as is known without asking.
+fn is_open(place: Place) -> bool {
+    place.session.is_none_or(|session| session::is_open(place.node, session))
+}
 
-    /// A lock of the session that no node holds yet.
-    pub(super) fn of_session(lock: Lock, nodes: &Nodes) -> Held {
-        let (places, guarded) = (Vec::new(), Vec::new());
-        Held { lock, places, level: None, guarded, lease_term: nodes.lease_term }
-    }
+/// Whether a place holds a session-level lock that `is_meant`.
+fn holds(place: Place, is_meant: impl Fn(Lock) -> bool) -> bool {
+    let is_here = |held: &Held| held.level.is_none() && held.places.contains(&place);
+    HELD.with_borrow(|all| all.iter().any(|held| is_here(held) && is_meant(held.lock)))
+}
 
-    /// Takes a lock of the session on one more node, without waiting. Returns whether it was free.
-    pub(super) fn extend_to(&mut self, node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
-        let place = Place::of(node, nodes)?;
-        let is_taken = match node == nodes.me {
-            true => self.lock.acquire(true, false),
-            false => place.hold(self.lock)?,
-        };
-        self.places.extend(is_taken.then_some(place));
-        Ok(is_taken)
+/// Takes a session-level lock on another node, without waiting. Returns whether it was free.
+fn hold_at(place: Place, lock: Lock) -> Result<bool, Report> {
+    if holds(place, |it| it == lock) {
+        return Ok(true);
     }
+    if TO_RELEASE.with_borrow(|all| all.contains(&(lock, place))) {
+        release_at(place, lock)?;
+    }
+    session::for_node(place.node)?.keep(true)?;
+    schedule_release(place, lock);
+    let is_taken = lock.call_on(place.node, "hold_advisory_lock", Some(false))?;
+    unschedule_release(place, lock);
+    if !is_taken {
+        free_unused_session(place)?;
+    }
+    Ok(is_taken)
+}
 
-    /// Releases a lock of the session on all nodes, even if one of them fails. Returns whether any had it.
-    pub(super) fn release(self) -> Result<bool, Report> {
-        let mut was_held = false;
-        for place in self.places {
-            if place.session.is_none() {
-                was_held |= self.lock.release_here();
-            } else if place.holds(|it| it == self.lock) {
-                was_held = true;
-            } else {
-                place.schedule_release(self.lock);
-            }
+/// Carries out a scheduled release. Returns whether the node had the lock.
+fn release_at(place: Place, lock: Lock) -> Result<bool, Report> {
+    if !is_open(place) {
+        unschedule_release(place, lock);
+        return Ok(false);
+    }
+    // The node warns if an interrupted request has not left the lock there.
+    let was_held = with_settings(&[("client_min_messages", "error")], || {
+        lock.call_on(place.node, "release_advisory_lock", None)
+    })?;
+    unschedule_release(place, lock);
+    free_unused_session(place)?;
+    Ok(was_held)
+}
+
+/// Has the next statement release the lock, if this one fails to.
+fn schedule_release(place: Place, lock: Lock) {
+    // Internal queries of this statement must not do so in the middle of a request.
+    CHECKED_IN.set(current_statement());
+    unschedule_release(place, lock);
+    TO_RELEASE.with_borrow_mut(|all| all.push((lock, place)));
+}
+
+fn unschedule_release(place: Place, lock: Lock) {
+    TO_RELEASE.with_borrow_mut(|all| all.retain(|it| *it != (lock, place)));
+}
+
+/// Lets other clients use the session with a place's node, unless it may hold a lock.
+fn free_unused_session(place: Place) -> Result<(), Report> {
+    if !holds(place, |_| true) && TO_RELEASE.with_borrow(|all| all.iter().all(|it| it.1 != place)) {
+        session::for_node(place.node)?.keep(false)?;
+    }
+    Ok(())
+}
+
+/// Releases a lock of the session on all nodes, even if one of them fails. Returns whether any had it.
+pub(super) fn release(held: Held) -> Result<bool, Report> {
+    let mut was_held = false;
+    for place in held.places {
+        if place.session.is_none() {
+            was_held |= held.lock.release_here();
+        } else if holds(place, |it| it == held.lock) {
+            was_held = true;
+        } else {
+            schedule_release(place, held.lock);
         }
-        Ok(release_scheduled()? | was_held)
     }
-
-    fn keeps_others_out(&self, nodes: &Nodes) -> bool {
-        let holding: Vec<_> = self.places.iter().map(|place| place.node).collect();
-        keeps_others_out(&nodes.arbiters, &holding, self.has_kept_lease(nodes).then_some(nodes.me))
-    }
-
-    fn has_kept_lease(&self, nodes: &Nodes) -> bool {
-        nodes.lease_term.is_some() && nodes.lease_term == self.lease_term
-    }
+    Ok(release_scheduled()? | was_held)
 }
 
 pub(super) fn add(held: Held) {
@@ -204,7 +204,7 @@ fn remove_last(is_meant: impl Fn(&Held) -> bool) -> Option<Held> {
 /// Releases all locks of the session.
 pub fn release_all() -> Result<(), Report> {
     while let Some(held) = remove_last(|held| held.level.is_none()) {
-        held.release()?;
+        release(held)?;
     }
     release_scheduled().map(drop)
 }
@@ -212,7 +212,8 @@ pub fn release_all() -> Result<(), Report> {
 /// Carries out all scheduled releases, even if one of them fails. Returns whether any node had its lock.
 pub(super) fn release_scheduled() -> Result<bool, Report> {
     let scheduled = TO_RELEASE.with_borrow(Vec::clone);
-    let released: Vec<_> = scheduled.into_iter().map(|(lock, place)| place.release(lock)).collect();
+    let released: Vec<_> =
+        scheduled.into_iter().map(|(lock, place)| release_at(place, lock)).collect();
     released.into_iter().try_fold(false, |any, one| Ok(any | one?))
 }
 
@@ -231,53 +232,16 @@ pub fn is_check_due() -> bool {
 /// have come back.
 pub fn check_locks() -> Result<(), Report> {
     let (transaction, _) = CHECKED_IN.replace(current_statement());
-    let Some(nodes) = Nodes::now()? else { return Ok(()) };
-    check(&nodes, false)?;
+    let Some(Nodes { me, .. }) = current_nodes()? else { return Ok(()) };
+    block_on(advisory::check(&mut ThisSession(me), &[]))?;
     // At higher isolation levels a transaction can use only the nodes of its snapshot.
     if transaction::isolation() < pg_sys::XACT_REPEATABLE_READ {
         release_scheduled()?;
     }
     if transaction != compat::local_transaction_id() {
-        restore_places(&nodes)?;
+        block_on(advisory::restore_places(&mut ThisSession(me)))?;
     }
     Ok(())
-}
-
-/// Drops the places that are gone, and fails if too few are left for a lock.
-///
-/// A session that was ended behind a broken network still looks open. So the nodes are asked if this one
-/// has been without a lease, and for locks of the session, whose connections nobody watches between
-/// transactions, also before writes are committed.
-fn check(nodes: &Nodes, commits_writes: bool) -> Result<(), Report> {
-    let mut must_answer = HashMap::<Place, bool>::new();
-    HELD.with_borrow(|all| {
-        for held in all {
-            let asks = !held.has_kept_lease(nodes) || (commits_writes && held.level.is_none());
-            held.places.iter().for_each(|place| *must_answer.entry(*place).or_default() |= asks);
-        }
-    });
-    let mut gone = Vec::new();
-    for (place, must_answer) in must_answer {
-        if !place.is_open() || (must_answer && !place.answers()?) {
-            gone.push(place);
-        }
-    }
-    let lost: Vec<_> = HELD.with_borrow_mut(|all| {
-        all.iter_mut().for_each(|held| held.places.retain(|place| !gone.contains(place)));
-        let lost = all.extract_if(.., |held| !held.keeps_others_out(nodes)).collect();
-        all.iter_mut().for_each(|held| held.lease_term = nodes.lease_term);
-        lost
-    });
-    let Some(first) = lost.first().map(|held| held.lock) else { return Ok(()) };
-    LOST.set(Some(first));
-    let mut report = lock_lost(first);
-    for held in lost.into_iter().filter(|held| held.level.is_none()) {
-        if let Err(failure) = held.release() {
-            report = report
-                .detail(format!("What was left of it could not be released: {}.", failure.message));
-        }
-    }
-    Err(report)
 }
 
 fn lock_lost(lock: Lock) -> Report {
@@ -289,36 +253,8 @@ fn lock_lost(lock: Lock) -> Report {
     .hint("Others may have had it since. Take it again.")
 }
 
-/// Takes the locks of the session on the arbiters that lack them. A session that waits for a lock may have
-/// it there already: then a later transaction tries again.
-fn restore_places(nodes: &Nodes) -> Result<(), Report> {
-    let is_read_committed = transaction::isolation() < pg_sys::XACT_REPEATABLE_READ;
-    for node in nodes.arbiters.iter().copied() {
-        let lacks =
-            |held: &Held| held.level.is_none() && held.places.iter().all(|it| it.node != node);
-        // At higher isolation levels a transaction can use only the nodes of its snapshot.
-        let may_use = node == nodes.me
-            || is_read_committed
-            || (snapshot::is_of_the_cluster() && nodes.active.contains(&node));
-        if !may_use || !HELD.with_borrow(|all| all.iter().any(lacks)) || !is_reachable(node, nodes)?
-        {
-            continue;
-        }
-        for at in 0..HELD.with_borrow(Vec::len) {
-            let mut held = HELD.with_borrow(|all| all[at].clone());
-            if lacks(&held) && held.extend_to(node, nodes)? {
-                HELD.with_borrow_mut(|all| all[at] = held);
-            }
-        }
-    }
-    Ok(())
-}
-
 /// A node that is marked down is tried, too: this node may not have heard yet that it is back.
 fn is_reachable(node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
-    if node == nodes.me {
-        return Ok(true);
-    }
     let (begun, is_down) = (Instant::now(), !nodes.active.contains(&node));
     if is_down && NEXT_ATTEMPT.get().is_some_and(|next| begun < next) {
         return Ok(false);
@@ -330,8 +266,6 @@ fn is_reachable(node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
     Ok(is_reachable)
 }
 
-/// Takes the guards first and checks the locks then: a session that gets a lock after the check waits
-/// at the guards for this commit.
 fn before_commit() -> Result<(), Report> {
     if let Some(lock) = LOST.get() {
         return Err(lock_lost(lock));
@@ -343,18 +277,9 @@ fn before_commit() -> Result<(), Report> {
         return Ok(());
     }
     CHECKED_IN.set(current_statement());
-    let Some(nodes) = Nodes::now()? else { return Ok(()) };
-    check(&nodes, false)?;
-    writers.extend(has_written_here.then_some(nodes.me));
-    for held in HELD.with_borrow(Vec::clone) {
-        for node in writers.iter().filter(|node| !held.guarded.contains(node)) {
-            held.lock.guard().take(*node, &nodes, true)?;
-        }
-    }
-    match Nodes::now()? {
-        Some(nodes) if !writers.is_empty() => check(&nodes, true),
-        _ => Ok(()),
-    }
+    let Some(Nodes { me, .. }) = current_nodes()? else { return Ok(()) };
+    writers.extend(has_written_here.then_some(me));
+    block_on(advisory::before_commit(&mut ThisSession(me), &writers))
 }
 
 /// Checks the locks before a commit, and forgets the transaction's locks at its end. A frame without destructors.

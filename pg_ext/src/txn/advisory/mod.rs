@@ -3,10 +3,7 @@
 //! They are PostgreSQL's own advisory locks in separate classes, taken by the client's session here or by its sessions
 //! on other nodes. So the deadlock detectors see them, and they end with their transaction, savepoint or session.
 //!
-//! `cluster::advisory` says on which nodes a lock is taken, and `held` checks that it is still there.
-//! Those nodes may free it before its holder's commit has reached all nodes. So each lock has a
-//! *guard*, a second lock that a writing transaction holds on the nodes where it writes, and that
-//! stays with its prepared parts. A new holder waits for the guard on every active node.
+//! `cluster::advisory` has the order of steps. `held` carries them out, and keeps this session's locks.
 //!
 //! With `shardman.global_advisory_locks` they take the place of PostgreSQL's functions.
 //! Those have a planner support function that replaces the calls.
@@ -16,10 +13,11 @@ mod held;
 use std::ffi::{CStr, c_void};
 
 use cluster::NodeId;
-use cluster::advisory::{arbiters, keeps_others_out};
+use cluster::advisory::{self, Held, Nodes, arbiters};
+use cluster::protocol::block_on;
 use pg::interrupts::interrupts_would_be_processed;
 use pg::lists::{cells, list_of};
-use pg::transaction::run_and_roll_back;
+use pg::transaction::{nest_level, run_and_roll_back};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
@@ -28,7 +26,7 @@ use crate::node::{identity, serving};
 use crate::rpc::node_session::is_called_by_node;
 use crate::rpc::query::{Argument, RemoteQuery};
 use crate::settings;
-use held::{Held, Place};
+use held::ThisSession;
 
 pub use held::{
     at_subtransaction, at_transaction, check_locks, holds_any, is_check_due, release_all,
@@ -49,16 +47,6 @@ struct Lock {
     key: i64,
     is_pair: bool,
     is_shared: bool,
-}
-
-/// The cluster as far as locks are concerned.
-struct Nodes {
-    me: NodeId,
-    arbiters: Vec<NodeId>,
-    /// The active nodes, in the order of their ids.
-    active: Vec<NodeId>,
-    /// `serving::lease_term` from before any node was asked.
-    lease_term: Option<u64>,
 }
 
 /// Takes a lock until the transaction ends.
@@ -86,7 +74,7 @@ fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
 fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
     let lock = Lock { key, is_pair, is_shared };
     let not_held = || held::release_scheduled().map(|_| lock.release_here());
-    held::remove(lock).map_or_else(not_held, Held::release).or_raise()
+    held::remove(lock).map_or_else(not_held, held::release).or_raise()
 }
 
 #[allow(unsafe_code)]
@@ -98,11 +86,12 @@ fn release_advisory_locks() {
 }
 
 fn take_for_transaction(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
-    if !lock.take_with_guards(nodes, waits)? {
+    if !block_on(advisory::take_with_guards(&mut ThisSession(nodes.me), lock, nodes, waits))? {
         return Ok(false);
     }
-    let places = nodes.places().map(|node| Place::of(node, nodes)).collect::<Result<_, _>>()?;
-    held::add(Held::of_transaction(lock, places, nodes));
+    let places =
+        nodes.places().map(|node| ThisSession(nodes.me).place(node)).collect::<Result<_, _>>()?;
+    held::add(Held::of_transaction(lock, places, nest_level(), nodes));
     Ok(true)
 }
 
@@ -112,15 +101,7 @@ fn take_for_transaction(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, 
 fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
     let mut held = Held::of_session(lock, nodes);
     let taken = run_and_roll_back(|| {
-        if !lock.take_with_guards(nodes, waits)? {
-            return Ok(false);
-        }
-        for node in nodes.places() {
-            if !held.extend_to(node, nodes)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        block_on(advisory::take_for_session(&mut ThisSession(nodes.me), &mut held, nodes, waits))
     });
     // The rollback has waited for other nodes with interrupts held off. A cancel request from that time would fail
     // the statement and leave the lock with the session.
@@ -129,7 +110,7 @@ fn take_for_session(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Repo
         held::add(held);
         return taken;
     }
-    let released = held.release();
+    let released = held::release(held);
     taken.and(released).map(|_| false)
 }
 
@@ -153,38 +134,33 @@ fn nodes_for(function: &str) -> Result<Option<Nodes>, Report> {
     if !registry()?.relations().is_empty() {
         identity::my_identity()?;
     }
-    Nodes::now()
+    let nodes = current_nodes()?;
+    nodes.as_ref().map(check_enough_are_active).transpose()?;
+    Ok(nodes)
 }
 
-impl Nodes {
-    /// The current nodes; `None` outside of a cluster.
-    fn now() -> Result<Option<Nodes>, Report> {
-        let Some(identity) = identity::my_identity_if_any()? else { return Ok(None) };
-        let registry = registry()?;
-        let members = || registry.members().iter().filter(|member| !member.is_witness);
-        let arbiters = arbiters(members().filter(|it| it.is_active || it.is_down).map(|it| it.id));
-        let active = members().filter(|it| it.is_active).map(|it| it.id).collect();
-        let (me, lease_term) = (identity.node_id, serving::lease_term());
-        Ok((!arbiters.is_empty()).then_some(Nodes { me, arbiters, active, lease_term }))
-    }
+/// The current nodes; `None` outside of a cluster.
+fn current_nodes() -> Result<Option<Nodes>, Report> {
+    let Some(identity) = identity::my_identity_if_any()? else { return Ok(None) };
+    let registry = registry()?;
+    let members = || registry.members().iter().filter(|member| !member.is_witness);
+    let arbiters = arbiters(members().filter(|it| it.is_active || it.is_down).map(|it| it.id));
+    let active = members().filter(|it| it.is_active).map(|it| it.id).collect();
+    let (me, lease_term) = (identity.node_id, serving::lease_term());
+    Ok((!arbiters.is_empty()).then_some(Nodes { me, arbiters, active, lease_term }))
+}
 
-    /// The nodes on which a new lock is taken.
-    fn places(&self) -> impl Iterator<Item = NodeId> {
-        self.arbiters.iter().copied().filter(|node| self.active.contains(node))
+fn check_enough_are_active(nodes: &Nodes) -> Result<(), Report> {
+    if nodes.are_enough_active() {
+        return Ok(());
     }
-
-    fn check_enough_are_active(&self) -> Result<(), Report> {
-        if keeps_others_out(&self.arbiters, &self.active, self.lease_term.map(|_| self.me)) {
-            return Ok(());
-        }
-        let arbiters: Vec<_> = self.arbiters.iter().map(NodeId::to_string).collect();
-        Err(Report::new(
-            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-            "too few of the nodes that keep advisory locks are active",
-        )
-        .detail(format!("Advisory locks need a majority of nodes {}.", arbiters.join(", ")))
-        .hint("Start the nodes that are down, or remove them with shardman.rm_node()."))
-    }
+    let arbiters: Vec<_> = nodes.arbiters.iter().map(NodeId::to_string).collect();
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "too few of the nodes that keep advisory locks are active",
+    )
+    .detail(format!("Advisory locks need a majority of nodes {}.", arbiters.join(", ")))
+    .hint("Start the nodes that are down, or remove them with shardman.rm_node()."))
 }
 
 impl Lock {
@@ -198,26 +174,6 @@ impl Lock {
 
     fn guard(self) -> Lock {
         Lock { key: self.key ^ GUARD, ..self }
-    }
-
-    /// Takes the lock on the arbiters and then its guard on all active nodes, until the transaction ends.
-    fn take_with_guards(self, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
-        nodes.check_enough_are_active()?;
-        let guards = nodes.active.iter().map(|node| (self.guard(), *node));
-        for (lock, node) in nodes.places().map(|node| (self, node)).chain(guards) {
-            if !lock.take(node, nodes, waits)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Takes the lock on one node, until the transaction ends.
-    fn take(self, node: NodeId, nodes: &Nodes, waits: bool) -> Result<bool, Report> {
-        match node == nodes.me {
-            true => Ok(self.acquire(false, waits)),
-            false => self.call_on(node, "take_advisory_lock", Some(waits)),
-        }
     }
 
     #[allow(unsafe_code)]
