@@ -6,22 +6,21 @@ use std::time::Instant;
 
 use cluster::NodeId;
 use cluster::ddl::NodeCommand;
-use cluster::rebalance::{CatchUpGoal, Lsn, MoveCommand, MoveWork, Relocation, Step, next_step};
+use cluster::protocol::block_on;
+use cluster::rebalance::{
+    CatchUpGoal, Lsn, MoveCommand, MoveWork, Relocation, Step, cut_over, next_step,
+};
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
 use pg::{Report, wait};
 use pgrx::prelude::*;
 
 use super::cutover;
-use super::cutover_timer::CutoverTimer;
+use super::cutover_steps::{CutoverSteps, FEW_CHANGES, has_left_source};
 use super::replica_targets::ReplicaTargets;
-use super::target::{
-    ReportProgress, SlotChanges, Target, answer, node_of, open, open_stream, run_work,
-};
-use crate::catalog::{registry, replica_levels};
+use super::target::{ReportProgress, Target, answer, open, open_stream, run_work};
+use crate::catalog::registry;
 use crate::ha::replicas::may_have_replicas;
-use crate::node::identity::my_identity;
-use crate::rpc::peers;
 use crate::rpc::query::RemoteQuery;
 use crate::schema_change::{self, lock_ddl, send};
 use crate::settings;
@@ -33,8 +32,6 @@ use crate::transfer::ChangeSource;
 
 /// The cutover is tried when no more WAL than this is unread.
 const SMALL_LAG: CatchUpGoal = CatchUpGoal::Lag(256 * 1024);
-/// The goal just before writers are blocked. The cutover is tried even if it is missed.
-const FEW_CHANGES: CatchUpGoal = CatchUpGoal::FewChanges { changes: 50, rounds: 10 };
 
 /// The lock timeout of the first cutover attempt. It doubles with each attempt, up to `shardman.move_lock_timeout`.
 /// Statements that write to remote partitions access the parent on that node, so two of them, begun on the source and
@@ -152,7 +149,7 @@ impl<'a> Driver<'a> {
         let mut timeout_ms = FIRST_LOCK_TIMEOUT_MS;
         loop {
             pg::worker::reread_settings();
-            self.catch_up(SMALL_LAG)?;
+            self.replicas.catch_up_with(&mut self.target, SMALL_LAG)?;
             if in_transaction(|| has_left_source(&self.relocation))? {
                 return (self.report_progress)("");
             }
@@ -185,15 +182,6 @@ impl<'a> Driver<'a> {
                 Err(report) => return Err(report),
             }
         }
-    }
-
-    /// The changes that each copy lacks.
-    fn changes(&mut self) -> impl Iterator<Item = SlotChanges<'_>> {
-        std::iter::once(&mut self.target).chain(self.replicas.targets()).map(Target::changes)
-    }
-
-    fn catch_up(&mut self, goal: CatchUpGoal) -> Result<(), Report> {
-        self.changes().try_for_each(|mut changes| changes.catch_up(goal).map(drop))
     }
 
     /// Turns the copy into a replica: while writers are blocked, the partition is added to the source's stream.
@@ -230,83 +218,22 @@ impl<'a> Driver<'a> {
         self.target.source.ask("COMMIT").map(drop)
     }
 
-    /// Runs the cutover, unless it is no longer wanted in this form. Users wait from the first lock to the end of this
-    /// transaction, so as much as possible is done before it.
+    /// Runs the cutover, unless it is no longer wanted in this form.
     fn cut_over(&mut self, timeout_ms: u32) -> Result<(), Report> {
         let relocation = self.relocation;
-        let replicas = self.replicas.follow(&mut self.target, self.report_progress)?;
-        let timer = in_transaction(|| {
-            lock_ddl()?;
-            // A promotion may have held the DDL lock until now.
-            if has_left_source(&relocation)? {
-                return Ok(None);
-            }
-            let others = all_others()?;
-            if !self.replicas.are_still_chosen()? {
-                return Ok(None);
-            }
-            hold_off_failover()?;
-            let everywhere = |command: MoveCommand| {
-                let for_others = NodeCommand::Move(command.clone());
-                peers::send_several_while(&others, &[&for_others], || cutover::apply(&command))
-            };
-            everywhere(MoveCommand::GetReady(relocation))?;
-            self.catch_up(FEW_CHANGES)?;
-            let mut timer = CutoverTimer::begin();
-            lock_partition(relocation, timeout_ms)?;
-            timer.end_phase("locks");
-            self.changes().try_for_each(SlotChanges::drain)?;
-            timer.end_phase("last changes");
-            self.replicas.check_in_sync()?;
-            everywhere(match replicas {
-                Some(replicas) => MoveCommand::SwitchWithReplicas { relocation, replicas },
-                None => MoveCommand::Switch(relocation),
-            })?;
-            timer.end_phase("tables");
-            Ok(Some(timer))
-        })?;
-        let Some(timer) = timer else { return Ok(()) };
+        let new_replicas = self.replicas.follow(&mut self.target, self.report_progress)?;
+        let (target, replicas) = (&mut self.target, &mut self.replicas);
+        let mut steps = CutoverSteps::new(target, replicas, new_replicas, timeout_ms);
+        if !in_transaction(|| block_on(cut_over(&mut steps, &relocation)))? {
+            return Ok(());
+        }
         let Relocation { group, partition, destination, .. } = relocation;
         log!(
             "shardman: partition {partition} of group {group} has moved to node {destination}; {}",
-            timer.end("commit")
+            steps.timer.end("commit")
         );
         Ok(())
     }
-}
-
-/// Makes the cutover an intent in the metadata log, without a change of its own, so that a failover waits for it.
-/// A failover of this node could otherwise overrule a committed cutover, whose dropped tables would stay dropped.
-fn hold_off_failover() -> Result<(), Report> {
-    if replica_levels::levels()?.is_empty() {
-        return Ok(());
-    }
-    schema_change::note_other_work();
-    let nothing = NodeCommand::Provide { objects: Vec::new(), is_decided: false };
-    schema_change::send_to_all_while(&nothing, || Ok(()))
-}
-
-fn has_left_source(relocation: &Relocation) -> Result<bool, Report> {
-    Ok(node_of(relocation)? != relocation.source)
-}
-
-/// Locks a partition on its two nodes until the transaction ends. The destination first: a statement
-/// that was begun there holds its lock on the parent while it waits for the source's leaf.
-pub fn lock_partition(relocation: Relocation, timeout_ms: u32) -> Result<(), Report> {
-    let (me, lock) = (my_identity()?.node_id, MoveCommand::Lock { relocation, timeout_ms });
-    [relocation.destination, relocation.source].into_iter().try_for_each(|node| match node == me {
-        true => cutover::apply(&lock),
-        false => peers::send_command(&[node], &NodeCommand::Move(lock.clone())),
-    })
-}
-
-/// The other nodes with the schema; a transient error if one is down. A cutover is not in the metadata log, so a node
-/// that missed it would never learn where the partition is.
-fn all_others() -> Result<Vec<NodeId>, Report> {
-    schema_change::need_every_member()?;
-    let (me, registry) = (my_identity()?.node_id, registry()?);
-    let with_schema = registry.members().iter().filter(|it| it.is_active || it.is_down);
-    Ok(with_schema.map(|it| it.id).filter(|id| *id != me).collect())
 }
 
 /// Runs a command on all nodes in one distributed transaction, under the DDL lock.

@@ -8,6 +8,7 @@ mod blockers;
 mod catch_up;
 mod copy;
 mod cutover;
+mod cutover_steps;
 mod cutover_timer;
 mod destination;
 mod driver;
@@ -22,7 +23,8 @@ mod target;
 mod work;
 
 pub use cutover::{apply, apply_promotion};
-pub use driver::{Driver, abandon, lock_partition};
+pub use cutover_steps::lock_partition;
+pub use driver::{Driver, abandon};
 pub use lost::recreate_partition;
 pub use pins::{forget_pins_to, pins_for_newcomer, record_pin, restore_pin};
 pub use rebalance_goal::plan_moves;

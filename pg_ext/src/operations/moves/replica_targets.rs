@@ -1,16 +1,17 @@
 //! The further copies of a move, which become the partition's replicas at its cutover.
 
 use cluster::NodeId;
-use cluster::rebalance::{MoveWork, NewReplicas, Relocation, next_step};
+use cluster::rebalance::{CatchUpGoal, MoveWork, NewReplicas, Relocation, next_step};
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
 use pg::{Report, wait};
 
-use super::target::{ReportProgress, Target, answer, open_stream};
+use super::target::{ReportProgress, SlotChanges, Target, answer, open_stream};
 use crate::ha::replicas::{does_not_follow, nodes_after_move};
 use crate::node::log_client::local_metadata;
 use crate::rpc::observers::Observers;
 use crate::timeouts::{MOVE_CATCH_UP_INTERVAL, MOVE_REPLICA_SYNC_TIMEOUT};
+use crate::transfer::ChangeSource;
 
 /// The copies for the replicas of one move. They are chosen from what the nodes have, so any driver finds the same.
 pub struct ReplicaTargets {
@@ -25,9 +26,17 @@ impl ReplicaTargets {
         ReplicaTargets { relocation, targets: Vec::new(), observers: Observers::default() }
     }
 
-    /// The copies.
-    pub fn targets(&mut self) -> &mut [Target] {
-        &mut self.targets
+    /// The changes that `moved` and each of these copies lack.
+    pub fn changes_with<'a>(
+        &'a mut self,
+        moved: &'a mut Target,
+    ) -> impl Iterator<Item = SlotChanges<'a>> {
+        std::iter::once(moved).chain(&mut self.targets).map(Target::changes)
+    }
+
+    /// Has `moved` and each of these copies catch up.
+    pub fn catch_up_with(&mut self, moved: &mut Target, goal: CatchUpGoal) -> Result<(), Report> {
+        self.changes_with(moved).try_for_each(|mut changes| changes.catch_up(goal).map(drop))
     }
 
     fn nodes(&self) -> Vec<NodeId> {
