@@ -21,6 +21,8 @@ use cluster::txn::{
 use cluster::{ClusterId, LogLimits, NodeId, PartitionNumber, SystemIdentifier, TableId};
 use stateright::{Checker, Model, Property};
 
+use crate::require;
+
 const COORDINATOR: NodeId = NodeId(1);
 const REPLICA: NodeId = NodeId(2);
 const INCARNATION: Incarnation = Incarnation(10);
@@ -201,11 +203,6 @@ const EVENTS: [Event; 15] = [
     Event::CoordinatorRecovers,
     Event::ParticipantFollowsOutcome,
 ];
-
-/// `None` unless an event can happen.
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
-}
 
 impl World {
     /// Whether the coordinator's own write is in the partition that the cluster uses.
