@@ -124,12 +124,14 @@ impl World {
             raft.heard.insert(id, now);
             self.node(id).disk.applied = raft.entries.len() - 1;
         }
+        if latest.metadata.has_followers(id) {
+            raft.followed_since.entry(id).or_insert(now);
+        } else {
+            raft.followed_since.remove(&id);
+        }
         if !latest.is_active(id) {
             raft.active_since.remove(&id);
             return;
-        }
-        if latest.metadata.has_followers(id) {
-            raft.followed_since.entry(id).or_insert(now);
         }
         let heard = raft.heard.get(&id).copied().unwrap_or(0);
         let granted = heard.max(raft.leading.0).max(*raft.active_since.entry(id).or_insert(now));
