@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 
 use super::deafness::set_deaf;
@@ -20,7 +20,8 @@ const LOG_TRAFFIC: &[u8] = b"raft_rpc";
 /// number of flights is the number of round trips.
 pub struct Link {
     state: Mutex<State>,
-    ends: [TcpStream; 2],
+    /// The two threads own the sockets, so that a link which has ended keeps no file open.
+    ends: Weak<[TcpStream; 2]>,
 }
 
 #[derive(Default)]
@@ -50,14 +51,21 @@ impl Link {
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let state = Mutex::new(State { asked: 1, ..State::default() });
-        let link = Arc::new(Self { state, ends: [client.try_clone()?, server.try_clone()?] });
+        let ends = Arc::new([client.try_clone()?, server.try_clone()?]);
+        let link = Arc::new(Self { state, ends: Arc::downgrade(&ends) });
         let (from_client, to_client) = (client.try_clone()?, client);
         let (from_server, to_server) = (server.try_clone()?, server);
         let ending = Arc::clone(&orders);
-        let requests = Arc::clone(&link);
-        thread::spawn(move || requests.pass_requests(from_client, to_server, &orders));
+        let (requests, also_ends) = (Arc::clone(&link), Arc::clone(&ends));
+        thread::spawn(move || {
+            requests.pass_requests(from_client, to_server, &orders);
+            drop(also_ends);
+        });
         let replies = Arc::clone(&link);
-        thread::spawn(move || replies.pass_replies(from_server, to_client, &ending));
+        thread::spawn(move || {
+            replies.pass_replies(from_server, to_client, &ending);
+            drop(ends);
+        });
         Ok(link)
     }
 
@@ -74,14 +82,14 @@ impl Link {
 
     /// Cuts it.
     pub fn close(&self) {
-        for end in &self.ends {
+        for end in self.ends.upgrade().as_deref().into_iter().flatten() {
             end.shutdown(Shutdown::Both).ok();
         }
     }
 
     /// Has all that comes on it vanish, or no longer.
     pub fn set_deaf(&self, is_deaf: bool) {
-        for end in &self.ends {
+        for end in self.ends.upgrade().as_deref().into_iter().flatten() {
             // One that is closed hears nothing anyway.
             set_deaf(end, is_deaf).ok();
         }
