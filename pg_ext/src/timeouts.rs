@@ -249,8 +249,6 @@ pub const VERIFICATION_APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 pub const DDL_QUEUE_RETRY_INTERVAL: Duration = Duration::from_millis(1000);
 /// The DDL queue's pause for its first retries: after a start the log is available soon, and clients are waiting.
 pub const DDL_QUEUE_FIRST_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the DDL queue checks for prepared parts that will never be committed.
-pub const DDL_PART_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between a node's reports of the schema changes that it has applied.
 pub const DDL_POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the DDL queue leaves a prepared part to its coordinator before it finishes the part itself.

@@ -2,9 +2,20 @@
 
 use super::outcome::decided_by_failover;
 use super::pass::Pass;
-use super::server::{Server, member};
+use super::server::{Prepared, Server, member};
 use crate::NodeId;
+use crate::ddl_log::Fate;
 use crate::txn::{Answer, Gid, Verdict, decide_without_coordinator, is_committed_nowhere};
+
+/// Rolls back a part of a schema change that is prepared here, if the log will never accept that change. The DDL queue,
+/// which commits such parts, cannot do this: it may be waiting for the part's locks.
+pub async fn roll_back_if_void<S: Server>(server: &mut S, gid: &Gid) -> Result<(), S::Error> {
+    let Some(token) = gid.token else { return Ok(()) };
+    if server.fate(token).await? != Some(Fate::Void) {
+        return Ok(());
+    }
+    server.finish(&Prepared { node: server.id(), gid: gid.clone(), is_old: true }, false).await
+}
 
 impl<S: Server> Pass<'_, S> {
     /// Finishes the local parts whose outcome another node knows, and records what is known of the rest.

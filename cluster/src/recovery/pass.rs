@@ -142,7 +142,7 @@ impl<S: Server> Pass<'_, S> {
             return Ok(());
         }
         if gid.token.is_some() {
-            // The DDL queue of the part's node finishes it, as the metadata log decides.
+            // The part's node finishes it, as the metadata log decides.
             self.tally.leftovers = Leftovers::Some;
             return Ok(());
         }

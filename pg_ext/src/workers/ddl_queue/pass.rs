@@ -10,7 +10,7 @@ use pg::transaction::in_transaction;
 use pgrx::prelude::*;
 use raft::{DdlView, Request, Response};
 
-use super::{entry, prepared, shard_map};
+use super::{entry, shard_map};
 use crate::catalog::{Member, is_installed, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::node::serving::{self, Serving};
@@ -18,8 +18,9 @@ use crate::node::{log_client, worker};
 use crate::schema_change::applied;
 use crate::schema_change::token::unexpected;
 use crate::tables::{references, replicated, sequence};
-use crate::timeouts::{DDL_PART_SWEEP_INTERVAL, DDL_POSITION_REPORT_INTERVAL};
+use crate::timeouts::{DDL_POSITION_REPORT_INTERVAL, FOLLOWER_FLUSH_TIMEOUT};
 use crate::txn::recovery;
+use crate::txn::sync_commit::wait::wait_for_followers;
 
 /// How long to wait for a new entry, in milliseconds.
 const WATCH_MS: u64 = 1000;
@@ -31,7 +32,6 @@ const REPORT_ENTRIES: u64 = 100;
 pub struct Queue {
     seen: LogIndex,
     reported_at: Option<Instant>,
-    swept_at: Option<Instant>,
     has_failed: bool,
     /// The position to reach before this node serves; known once a majority has confirmed it.
     needed: Option<DdlPosition>,
@@ -68,7 +68,9 @@ impl Queue {
         }
         let position = done?;
         self.serve(state, position)?;
-        self.report(me, position, &view)?;
+        if state == NodeState::Active {
+            self.report(me, position, &view)?;
+        }
         // A node that was only cut off becomes active again, unless its standby is about to be promoted. On a fenced
         // node prepared rows stay locked until the failover is over; copying would keep the writer locks so long.
         if state == NodeState::Down
@@ -120,11 +122,6 @@ impl Queue {
         // The connection is seldom needed, and is not kept: it would outlast a change of this node's address or
         // sslmode.
         let mut session = None;
-        // Sweep at intervals, not at each new entry of the log.
-        if self.swept_at.is_none_or(|at| at.elapsed() >= DDL_PART_SWEEP_INTERVAL) {
-            prepared::sweep(&mut session, own)?;
-            self.swept_at = Some(Instant::now());
-        }
         let mut position = in_transaction(applied::position)?;
         if serving::serving() != Serving::Yes && position < view.tail.position {
             // Statements that wait have locked what is to be changed here.
@@ -176,6 +173,10 @@ impl Queue {
             return Ok(());
         }
         self.reported_at = Some(Instant::now());
+        // The log discards the entries then, and a standby that is promoted without the position would need them.
+        if !wait_for_followers(FOLLOWER_FLUSH_TIMEOUT)? {
+            return Ok(());
+        }
         propose(MetadataCommand::Ddl(DdlCommand::NoteApplied { node: me, position }))
     }
 }

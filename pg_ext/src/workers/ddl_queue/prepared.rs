@@ -3,43 +3,20 @@
 use std::time::Instant;
 
 use cluster::TokenId;
-use cluster::ddl_log::Fate;
 use cluster::txn::Gid;
 use pg::Report;
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
 use pgrx::prelude::*;
-use raft::{Request, Response};
 
 use crate::catalog::Member;
-use crate::node::{log_client, worker};
+use crate::node::worker;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
-use crate::schema_change::token::unexpected;
 use crate::timeouts::{
     DDL_PART_BUSY_TIMEOUT, DDL_PART_GRACE_PERIOD, DDL_PART_POLL_INTERVAL, DDL_PART_RETRY_INTERVAL,
 };
 use crate::txn::recovery::prepared_here;
-
-/// Rolls back what will never be committed: the log has revoked the DDL lock and nothing was accepted under it. What is
-/// committed waits for its turn.
-pub fn sweep(session: &mut Option<AutonomousConnection>, own: &Member) -> Result<(), Report> {
-    let found = in_transaction(|| prepared_here("sd_"))?;
-    let tokens: Vec<TokenId> = found.iter().filter_map(|(_, gid)| gid.token).collect();
-    if tokens.is_empty() {
-        return Ok(());
-    }
-    let fates = match log_client::ask(&Request::Fates(tokens))? {
-        Response::Fates(fates) => fates,
-        other => return Err(unexpected(format!("{other:?}"))),
-    };
-    for ((text, _), fate) in found.iter().zip(fates) {
-        if fate == Fate::Void {
-            finish(session, own, "ROLLBACK", text)?;
-        }
-    }
-    Ok(())
-}
 
 /// Commits what is prepared here under a fencing token.
 pub fn commit(
@@ -48,20 +25,19 @@ pub fn commit(
     token: TokenId,
 ) -> Result<(), Report> {
     for (text, _) in in_transaction(|| prepared_here(&Gid::prefix_under(token)))? {
-        finish(session, own, "COMMIT", &text)?;
+        commit_part(session, own, &text)?;
     }
     Ok(())
 }
 
-/// Runs COMMIT PREPARED or ROLLBACK PREPARED. Usually the coordinator is about to do so, and is given time first. This
-/// polls, because no event signals that a part has been released.
-fn finish(
+/// Runs COMMIT PREPARED. Usually the coordinator is about to do so, and is given time first. This polls, because no event
+/// signals that a part has been released.
+fn commit_part(
     session: &mut Option<AutonomousConnection>,
     own: &Member,
-    verb: &str,
     gid: &str,
 ) -> Result<(), Report> {
-    let (begun, command) = (Instant::now(), format!("{verb} PREPARED $1"));
+    let begun = Instant::now();
     while begun.elapsed() < DDL_PART_GRACE_PERIOD {
         if !is_prepared(gid)? {
             return Ok(());
@@ -71,7 +47,7 @@ fn finish(
         }
     }
     loop {
-        match open(session, own)?.ask(RemoteQuery::new(&command, &[&gid])) {
+        match open(session, own)?.ask(RemoteQuery::new("COMMIT PREPARED $1", &[&gid])) {
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT => {
                 return Ok(());
             }

@@ -1,8 +1,9 @@
 //! A statement that a node misses while it is down does not count as done there.
 
 use std::thread;
+use std::time::Duration;
 
-use regress::{Failpoint, Session, TestCluster};
+use regress::{Failpoint, Moment, Session, TestCluster};
 
 use crate::twins::are_refused;
 use crate::waiting::{code_of, pause_worker, until};
@@ -187,4 +188,28 @@ fn a_table_that_asks_for_no_replicas_can_be_altered_without_a_node() -> anyhow::
     admin.run("ALTER TABLE u ADD v int")?;
     cluster.on_node("start", 3)?;
     until(&cluster.superuser(3)?, "count(v) = 0 FROM u")
+}
+
+#[test]
+fn a_node_returns_although_it_prepares_a_change_that_was_rolled_back() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (admin, client, third) =
+        (cluster.superuser(1)?, cluster.superuser(1)?, cluster.superuser(3)?);
+    admin.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let pid = client.value("SELECT pg_backend_pid()")?;
+    let prepare = cluster.proxy(3).stop_at("PREPARE TRANSACTION", Moment::Request);
+    let client = thread::spawn(move || client.run("ALTER TABLE t ADD rolled_back int"));
+    prepare.wait(Duration::from_secs(60))?;
+    let log = pause_worker(&third, "metadata worker")?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    admin.run(&format!("SELECT pg_cancel_backend({pid})"))?;
+    assert!(client.join().expect("no panic").is_err());
+    admin.run("ALTER TABLE t ADD missed int")?;
+    drop(log);
+    until(&third, "count(*) > 0 FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'")?;
+    prepare.release();
+    until(&admin, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    let columns = "SELECT string_agg(attname, ' ' ORDER BY attnum) FROM pg_attribute WHERE attrelid = 't'::regclass AND attnum > 0 AND NOT attisdropped";
+    assert_eq!(third.value(columns)?, "id missed");
+    Ok(())
 }
