@@ -91,10 +91,22 @@ impl DdlLog {
         self.tail
     }
 
+    /// The position of the last entry that is no pending intent.
+    pub fn last_settled(&self) -> DdlPosition {
+        DdlPosition(self.tail.position.0 - u64::from(self.pending.is_some()))
+    }
+
     /// The first entry after a position.
     pub fn after(&self, position: DdlPosition) -> Option<(DdlPosition, &Accepted)> {
         let next = DdlPosition(position.0 + 1);
         self.entries.range(next..).next().map(|(position, accepted)| (*position, accepted))
+    }
+
+    /// Whether a change after `position` is committed that `node` has coordinated. A coordinator's own part is not
+    /// prepared, so after a crash nothing holds its locks until the DDL queue runs it again.
+    pub fn has_committed_after(&self, position: DdlPosition, node: NodeId) -> bool {
+        let mut later = self.entries.range(DdlPosition(position.0 + 1)..).map(|(_, it)| it);
+        later.any(|it| it.coordinator == node && it.settlement == Settlement::Committed)
     }
 
     /// How many entries are kept.

@@ -245,17 +245,18 @@ pub fn drop_held(&Held { group, partition, .. }: &Held) -> Result<(), Report> {
     drop_replicas(&DroppedReplicas { group, partition: Some(partition), node: None })
 }
 
-/// Drops the replicas of a node that lack a table, or whose changes the node no longer publishes.
-pub fn drop_broken(source: NodeId, sent: &[String]) -> Result<(), Report> {
+/// The replicas of a node that lack a table, or whose changes are not among those `sent`.
+pub fn broken(source: NodeId, sent: &[String]) -> Result<Vec<Held>, Report> {
     let is_whole = |leaf: &Leaf| {
         sent.contains(&leaf.name) && find_by_name(REPLICA_SCHEMA, &leaf.name).is_some()
     };
+    let mut broken = Vec::new();
     for held in all()?.iter().filter(|held| held.source == source && held.is_complete) {
         if !tables_of(held)?.iter().all(is_whole) {
-            drop_held(held)?;
+            broken.push(*held);
         }
     }
-    Ok(())
+    Ok(broken)
 }
 
 /// Unregisters all replicas of `source`, which have missed changes, and resets its position. [`sweep`] drops the

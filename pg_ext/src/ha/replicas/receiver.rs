@@ -19,8 +19,10 @@ use super::stream::{Message, Stream};
 use crate::catalog::{ActingAs, Member, queries, registry};
 use crate::jobs::is_transient;
 use crate::node::identity::my_identity;
+use crate::node::log_client::confirmed_metadata;
 use crate::node::origin::timeline;
 use crate::node::worker;
+use crate::schema_change;
 use crate::timeouts::{
     JOURNAL_TRIM_INTERVAL, REPLICA_APPLY_DELAY, REPLICA_APPLY_TIME_SLICE,
     REPLICA_WORKER_CHECK_INTERVAL, REPLICA_WORKER_IDLE_TIMEOUT, REPLICA_WORKER_RETRY_INTERVAL,
@@ -122,10 +124,16 @@ fn receive(source: NodeId) -> Result<(), Report> {
     let is_journal_lost = journal.is_new() && in_transaction(|| local::has_applied(source))?;
     let is_ahead = in_transaction(|| local::has_returned_from_failover(source))?;
     let Some(sent) = sent.filter(|_| !is_journal_lost && !is_ahead) else {
+        in_transaction(check_no_promotion_is_due)?;
         warning!("shardman: replicas of node {source} have missed changes and are rebuilt");
         return in_transaction(|| local::unregister_all_of(source));
     };
-    in_transaction(|| local::drop_broken(source, &sent.leaves))?;
+    in_transaction(|| {
+        local::broken(source, &sent.leaves)?.iter().try_for_each(|held| {
+            check_no_promotion_is_due()?;
+            local::drop_held(held)
+        })
+    })?;
     let mut applier = in_transaction(|| Applier::begin(source, &journal))?;
     let received = journal.received();
     let mut receiver = Receiver {
@@ -190,6 +198,18 @@ fn receive(source: NodeId) -> Result<(), Report> {
             }
         }
     }
+}
+
+/// Fails while the DDL queue has yet to run a change of this node again. That may be the promotion of a replica which seems
+/// useless, because its source has dropped the partition already.
+fn check_no_promotion_is_due() -> Result<(), Report> {
+    let me = my_identity()?.node_id;
+    if !confirmed_metadata()?.ddl().has_committed_after(schema_change::done_here()?, me) {
+        return Ok(());
+    }
+    let code = PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE;
+    Err(Report::new(code, "this node has yet to apply a schema change that may promote a replica")
+        .hint("No action is needed: the worker tries again."))
 }
 
 /// Whether this node is to follow `source` for its decisions alone, and has no copy of them yet.

@@ -27,6 +27,7 @@ pub mod promotion;
 mod random_faults;
 mod ranged_replicas;
 mod removed_coordinators;
+mod replayed_promotions;
 mod replicas;
 mod schedule;
 mod server;
