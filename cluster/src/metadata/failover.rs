@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Metadata, NodeState, Refusal};
+use super::{LogVersion, Metadata, NodeState, Refusal};
 use crate::NodeId;
+use crate::ddl_log::{DdlCommand, EntryKind};
 use crate::jobs::{Job, JobId, JobKind};
 use crate::txn::{Incarnation, TransactionName};
 
@@ -163,6 +164,18 @@ impl Metadata {
         Ok(())
     }
 
+    /// Takes the DDL lock from a node that is down and wants to append an intent. Its failover would wait for the commit,
+    /// which waits for replica nodes that receive nothing any more.
+    pub(super) fn revoke_before_intent(&mut self, command: &DdlCommand) {
+        if let (DdlCommand::Append(entry), Some(token)) = (command, self.ddl.token())
+            && (entry.kind, entry.token) == (EntryKind::Intent, token.id)
+            && self.is_down(token.holder.node)
+            && self.version() >= LogVersion(3)
+        {
+            self.ddl.revoke_of(token.holder.node);
+        }
+    }
+
     /// An active node answers for its transactions itself. The outcome of a removed node stays, for
     /// participants that are down.
     pub(super) fn forget_outcomes_of_active_nodes(&mut self) {
@@ -176,10 +189,10 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::SystemIdentifier;
-    use crate::ddl_log::DdlCommand;
+    use crate::ddl_log::{DdlEntry, DdlRefusal, TokenHolder};
     use crate::jobs::JobCommand;
     use crate::metadata::founded::started;
-    use crate::metadata::{LogVersion, MetadataCommand, Outcome, ReplicaCommand, StandbyCommand};
+    use crate::metadata::{MetadataCommand, Outcome, ReplicaCommand, StandbyCommand};
 
     const FAILED: NodeId = NodeId(1);
     const TARGET: NodeId = NodeId(2);
@@ -224,6 +237,18 @@ mod tests {
         metadata.apply(about_failed(ReplicaCommand::BeginTakeover));
         assert_eq!(metadata.apply(record(5)), Outcome::Applied);
         metadata
+    }
+
+    #[test]
+    fn a_node_that_is_down_cannot_leave_an_intent() {
+        let mut metadata = failing_over();
+        metadata.apply(MetadataCommand::RaiseVersion { to: LogVersion(3) });
+        let holder = TokenHolder { node: FAILED, incarnation: INCARNATION, request: 1 };
+        metadata.apply(MetadataCommand::Ddl(DdlCommand::StandInLine { holder }));
+        let token = metadata.ddl().token().expect("the lock is granted").id;
+        let intent = DdlCommand::Append(DdlEntry::new(token, EntryKind::Intent, 0, Vec::new()));
+        let refusal = Outcome::Refused(DdlRefusal::TokenRevoked.into());
+        assert_eq!(metadata.apply(MetadataCommand::Ddl(intent)), refusal);
     }
 
     #[test]

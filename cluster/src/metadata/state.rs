@@ -258,6 +258,7 @@ impl Metadata {
                     .into())
             }
             MetadataCommand::Ddl(command) => {
+                self.revoke_before_intent(&command);
                 let members = self.members_with_schema();
                 let answer = self.ddl.apply(command, &members);
                 answer

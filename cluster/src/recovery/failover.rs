@@ -2,7 +2,7 @@
 
 use super::outcome::{RECORDS_OUTCOMES, step_of};
 use super::server::Log;
-use crate::ddl_log::DdlCommand;
+use crate::ddl_log::{DdlCommand, DdlPosition};
 use crate::metadata::{Metadata, MetadataCommand, ReplicaCommand};
 use crate::sharding::{
     DecisionCopy, FailoverPlan, Place, Replicated, Survey, plan_failover, plan_without_partitions,
@@ -15,6 +15,8 @@ pub type Replica = (TableId, PartitionNumber);
 
 /// The steps that the driver of a failover takes on other nodes.
 pub trait FailoverDriver: Log {
+    /// The last schema change that the driver's shard map shows from now on.
+    async fn applied_position(&mut self) -> Result<DdlPosition, Self::Error>;
     /// The partitions of a node that may have replicas, each with the number that it needs and none listed.
     async fn partitions_of(&mut self, node: NodeId) -> Result<Vec<Replicated>, Self::Error>;
     /// Whether a node has any partition, also of a table without replicas.
@@ -88,6 +90,14 @@ pub async fn fail_over<D: FailoverDriver>(
             return Ok(Progress::Waiting(format!(
                 "waits for node {node}: only it knows whether its last schema change was committed"
             )));
+        }
+        // An old shard map may lack a partition that has no replica yet, whose commits an outcome would divide.
+        if metadata.failover_outcome(node).is_none()
+            && driver.applied_position().await? < metadata.ddl().last_settled()
+        {
+            return Ok(Progress::Waiting(
+                "waits for its driver to apply the last schema changes".into(),
+            ));
         }
         let planned = plan(driver, &metadata, node, &damaged).await?;
         if let Some(reason) = reason_to_wait(&metadata, node, &planned) {
@@ -172,7 +182,7 @@ fn reason_to_wait(metadata: &Metadata, node: NodeId, plan: &FailoverPlan) -> Opt
             ))
         }
         FailoverPlan::WaitForReplicaNodes(nodes) => Some(format!(
-            "waits for replicas of node {node} on {}; start the server there, or give it up with shardman.rm_node(force => true)",
+            "waits for replicas of node {node} on {}; start the server there, or see in its log why it refuses connections; if it is lost for good, give it up with shardman.rm_node(force => true)",
             list(nodes)
         )),
         FailoverPlan::WaitForOperator(nodes) => Some(format!(

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::ddl_log::DdlPosition;
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, ReplicaCommand};
 use cluster::protocol::block_on;
 use cluster::recovery::{FailoverDriver, Log, Progress, Replica, fail_over};
@@ -21,7 +22,7 @@ use super::promotion::{
     decisions_on, finish_on, has_committed, partitions_of, promote, relocation, replicas_on,
 };
 use crate::catalog::replica_levels::levels;
-use crate::catalog::{ActingAs, registry};
+use crate::catalog::{ActingAs, forget_shard_map, registry};
 use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::{self, errors};
@@ -94,6 +95,11 @@ impl Log for Driver {
 }
 
 impl FailoverDriver for Driver {
+    async fn applied_position(&mut self) -> Result<DdlPosition, Report> {
+        // A commit is visible before its invalidations are sent.
+        self.in_transaction(|| schema_change::done_here().inspect(|_| forget_shard_map()))
+    }
+
     async fn partitions_of(&mut self, node: NodeId) -> Result<Vec<Replicated>, Report> {
         self.in_transaction(|| {
             let levels = levels_in_use()?;
