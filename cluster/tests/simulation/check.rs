@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::iter::Sum;
 use std::rc::Rc;
 
+use cluster::TokenId;
 use cluster::txn::Gid;
 
 use crate::postgres::{Partition, Row};
@@ -17,9 +18,13 @@ pub struct History {
     transactions: Vec<(Vec<Partition>, Result<(), Error>)>,
     seen: Vec<bool>,
     fault: Option<String>,
+    /// The schema changes whose coordinator has learned their outcome.
+    pub changes: Vec<(TokenId, bool)>,
+    pub promotions: u64,
     /// How often a follower has settled the transactions of a node without partitions.
     pub without_partitions: u64,
     pub promoted_standbys: u64,
+    pub moves: u64,
 }
 
 impl History {
@@ -53,6 +58,7 @@ pub struct Summary {
     /// Failovers of nodes without partitions.
     pub without_partitions: u64,
     pub promoted_standbys: u64,
+    pub moves: u64,
 }
 
 impl Sum for Summary {
@@ -64,6 +70,7 @@ impl Sum for Summary {
             lost_disks: sum.lost_disks + it.lost_disks,
             without_partitions: sum.without_partitions + it.without_partitions,
             promoted_standbys: sum.promoted_standbys + it.promoted_standbys,
+            moves: sum.moves + it.moves,
         })
     }
 }
@@ -76,13 +83,12 @@ pub fn trouble(world: &Rc<World>) -> Option<String> {
         let trouble = if latest.metadata.is_failing_over(id) {
             "is failing over"
         } else if Some(id) == lost {
-            latest.placement.contains(&id).then_some("has lost partitions")?
-        } else if !world.is_up(id)
-            || !process.is_serving()
-            || process.catalog.position != latest.position
-        {
+            latest.schema.placement.contains(&id).then_some("has lost partitions")?
+        } else if !world.is_up(id) || !process.is_serving() {
             "does not serve"
-        } else if !latest.placement.contains(&id)
+        } else if *process.schema != latest.schema || !process.is_current() {
+            "has another schema than the log"
+        } else if !latest.schema.placement.contains(&id)
             && latest.metadata.in_sync_replica_nodes(id).is_empty()
         {
             "has neither partitions nor a follower"
@@ -104,9 +110,15 @@ pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String
     if let Some(fault) = history.fault.or(trouble) {
         return Err(fault);
     }
+    let is_wrong =
+        |(token, is_committed): &&_| latest.schema.changes.contains(token) != *is_committed;
+    if let Some((token, _)) = history.changes.iter().find(is_wrong) {
+        return Err(format!("schema change {token} has not ended as its client was answered"));
+    }
     let lost_disks = world.faults.borrow().lost.is_some().into();
     let mut summary = Summary {
-        promotions: latest.position.0,
+        promotions: history.promotions,
+        moves: history.moves,
         lost_disks,
         without_partitions: history.without_partitions,
         promoted_standbys: history.promoted_standbys,
@@ -114,7 +126,7 @@ pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String
     };
     for (row, (partitions, result)) in history.transactions.iter().enumerate() {
         let has_row = |it: &&Partition| {
-            world.node(latest.placement[**it]).disk.tables.rows[it].contains(&row)
+            world.node(latest.schema.placement[**it]).disk.tables.rows[it].contains(&row)
         };
         let fault = match (partitions.iter().filter(has_row).count(), result) {
             (0, Ok(())) => "was acknowledged, and is lost",

@@ -47,14 +47,25 @@ const KINDS: [Kind; 10] = [
     Kind::ClockJump,
 ];
 
+/// The kinds of steps at which faults strike, the rarest last.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Moment {
+    #[default]
+    Any,
+    /// After the commit record of a distributed transaction.
+    Commit,
+    /// After the log has accepted a schema change, or a part of one is committed.
+    SchemaChange,
+}
+
 #[derive(Default)]
 pub struct Faults {
     /// The faults that strike one node together, and the number of steps until then.
     armed: Option<(Vec<Kind>, u64)>,
     /// Until when the messages of one node to another are lost.
     cuts: BTreeMap<(NodeId, NodeId), Time>,
-    /// Whether only the steps after the commit record of a distributed transaction count.
-    aims_at_commits: bool,
+    /// Only steps of this kind, or of a later one, count.
+    aim: Moment,
     /// Until when the streams of a node stand still.
     pub stalled_streams: BTreeMap<NodeId, Time>,
     pub has_clock_jumped: bool,
@@ -77,8 +88,13 @@ pub async fn cause(world: Rc<World>) {
     executor.sleep(FIRST_FAULT).await;
     while world.now() < LIFETIME {
         let together = (0..executor.within(1..4)).map(|_| choose(&kinds)).collect();
-        world.faults.borrow_mut().aims_at_commits = executor.one_in(2);
-        world.faults.borrow_mut().armed = Some((together, executor.within(0..20)));
+        let (aim, steps) = match executor.within(0..5) {
+            0 | 1 => (Moment::Any, 20),
+            4 if world.has_schema_changes => (Moment::SchemaChange, 3),
+            _ => (Moment::Commit, 20),
+        };
+        world.faults.borrow_mut().aim = aim;
+        world.faults.borrow_mut().armed = Some((together, executor.within(0..steps)));
         executor.sleep(executor.within(0..interval).min(LIFETIME - world.now())).await;
     }
     world.faults.borrow_mut().armed = None;
@@ -87,7 +103,7 @@ pub async fn cause(world: Rc<World>) {
     let latest = world.latest();
     let is_needed = |id: &mut NodeId| {
         latest.metadata.failover_outcome(*id).is_none()
-            || latest.placement.contains(id)
+            || latest.schema.placement.contains(id)
             || world.ids.iter().any(|other| latest.metadata.is_failing_over(*other))
     };
     let needed = world.faults.borrow_mut().lost.take_if(is_needed);
@@ -95,9 +111,9 @@ pub async fn cause(world: Rc<World>) {
 }
 
 /// Lets the armed faults strike if their step has come. Returns for how long the process stands still.
-pub fn at_step(world: &Rc<World>, id: NodeId, is_in_commit: bool) -> Time {
+pub fn at_step(world: &Rc<World>, id: NodeId, moment: Moment) -> Time {
     let mut faults = world.faults.borrow_mut();
-    if faults.aims_at_commits && !is_in_commit {
+    if moment < faults.aim {
         return 0;
     }
     let Some((kinds, _)) = faults.armed.take_if(|(_, steps)| {
@@ -113,7 +129,7 @@ pub fn at_step(world: &Rc<World>, id: NodeId, is_in_commit: bool) -> Time {
 fn strike(world: &Rc<World>, faults: &mut Faults, id: NodeId, kind: Kind) -> Time {
     let (executor, now) = (&world.executor, world.now());
     let length = executor.within(100..LONGEST_FAULT);
-    world.event(format!("{kind:?} on node {id} for {length} ms"));
+    world.event(format_args!("{kind:?} on node {id} for {length} ms"));
     match kind {
         Kind::Crash | Kind::Relapse | Kind::LostDisk if !world.node(id).is_running => {}
         Kind::LostDisk if faults.lost.is_none() => {

@@ -4,30 +4,43 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use cluster::ddl_log::DdlPosition;
+use cluster::ddl_log::{DdlCommand, Settlement, Token};
 use cluster::lease::Silence;
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
 use cluster::{ClusterId, LogLimits, NodeId, SystemIdentifier};
 
 use crate::executor::Time;
+use crate::schema::{Change, Schema};
 use crate::world::{LEASES, Safeguard, World};
 
 const TICK: Time = 250;
 const ELECTION_TIMEOUT: Time = 1400;
+/// The DDL lock is revoked if it is not renewed for this long.
+const TOKEN_LIFETIME: Time = 4000;
 
 /// The state after an entry.
 #[derive(Clone)]
 pub struct Entry {
     pub metadata: Metadata,
-    /// The node of each partition.
-    pub placement: Vec<NodeId>,
-    /// The number of schema changes so far, all of which are promotions.
-    pub position: DdlPosition,
+    /// What the committed changes have made.
+    pub schema: Schema,
 }
 
 impl Entry {
     pub fn is_active(&self, id: NodeId) -> bool {
         self.metadata.node(id).is_some_and(|node| node.state == NodeState::Active)
+    }
+
+    /// Brings the changes that are decided into the schema.
+    fn follow_ddl_log(&mut self) {
+        while let Some((position, accepted)) = self.metadata.ddl().after(self.schema.position) {
+            match accepted.settlement {
+                Settlement::Pending => return,
+                Settlement::Committed => self.schema.apply(&Change::of(&accepted.entry)),
+                Settlement::Aborted => {}
+            }
+            self.schema.position = position;
+        }
     }
 }
 
@@ -40,8 +53,8 @@ pub struct Raft {
     pub heard: BTreeMap<NodeId, Time>,
     active_since: BTreeMap<NodeId, Time>,
     followed_since: BTreeMap<NodeId, Time>,
-    /// When the DDL lock was granted, which is also its fencing token.
-    pub ddl_lock: Option<Time>,
+    /// The grant of the DDL lock, and since when the leader has seen no renewal of it.
+    ddl_lock: Option<(Token, Time)>,
 }
 
 impl Raft {
@@ -63,7 +76,8 @@ impl Raft {
             metadata.apply(MetadataCommand::AddNode { name, connstr, system_identifier });
             metadata.apply(MetadataCommand::ActivateNode { node: id });
         }
-        let first = Entry { metadata, placement: ids.to_vec(), position: DdlPosition(0) };
+        let first =
+            Entry { metadata, schema: Schema { placement: ids.to_vec(), ..Schema::default() } };
         let (heard, active_since, followed_since) = Default::default();
         let entries = vec![Rc::new(first)];
         Raft {
@@ -98,12 +112,12 @@ impl World {
 
     /// Returns false if the command is refused.
     pub fn append(&self, command: MetadataCommand) -> bool {
-        let (mut entry, text) = (Entry::clone(&self.latest()), format!("{command:?}"));
-        let is_behind = matches!(command, MetadataCommand::ReturnNode { position, .. } if position < entry.position);
-        if is_behind || entry.metadata.apply(command) != Outcome::Applied {
+        let mut entry = Entry::clone(&self.latest());
+        if matches!(entry.metadata.apply(command.clone()), Outcome::Refused(_)) {
             return false;
         }
-        self.event(text);
+        entry.follow_ddl_log();
+        self.event(format_args!("{command:?}"));
         self.raft.borrow_mut().entries.push(Rc::new(entry));
         true
     }
@@ -111,10 +125,22 @@ impl World {
     fn elect(&self) {
         let fit: Vec<_> = self.ids.iter().copied().filter(|id| self.has_majority(*id)).collect();
         let Some(leader) = self.executor.choose(&fit) else { return };
-        self.event(format!("node {leader} leads"));
+        self.event(format_args!("node {leader} leads"));
         let mut raft = self.raft.borrow_mut();
         (raft.leader, raft.leading) = (leader, (self.now(), self.now()));
         raft.heard.clear();
+    }
+
+    fn check_ddl_lock(&self) {
+        let Some(token) = self.latest().metadata.ddl().token() else { return };
+        let mut raft = self.raft.borrow_mut();
+        raft.ddl_lock.take_if(|(seen, _)| *seen != token);
+        let (_, since) = *raft.ddl_lock.get_or_insert((token, self.now()));
+        drop(raft);
+        if self.now() > since + TOKEN_LIFETIME {
+            let Token { id: token, renewals, .. } = token;
+            self.append(MetadataCommand::Ddl(DdlCommand::ExpireToken { token, renewals }));
+        }
     }
 
     /// Sends a heartbeat to a node, and marks it down if it has been silent for too long.
@@ -168,6 +194,7 @@ pub async fn lead(world: Rc<World>) {
         } else {
             world.raft.borrow_mut().leading = (if now - last > TICK { now } else { since }, now);
             world.ids.iter().for_each(|id| world.check_member(*id));
+            world.check_ddl_lock();
         }
     }
 }

@@ -1,11 +1,13 @@
-//! A whole cluster under one seed: clients commit while nodes crash, freeze, are cut off and lose their disks.
+//! A whole cluster under one seed: clients commit, partitions move and the schema changes while nodes crash, freeze, are
+//! cut off and lose their disks.
 //!
 //! Time is virtual, one thread runs everything and all chance comes from the seed, so the same seed gives the same run.
-//! `CLUSTER_SEED=n` runs one and prints its events, and `CLUSTER_SEEDS=n` runs that many.
+//! `CLUSTER_SEED=n` runs one and prints its events, and `CLUSTER_SEEDS=n` runs that many, from `CLUSTER_FIRST_SEED` on.
 //!
-//! Real are the protocols of `cluster::commit` and `cluster::recovery`, the state machine of the metadata log, the times
-//! of leases, the supervisor's decisions and the placement of replicas. Simulated are PostgreSQL (`postgres`), Raft
-//! (`log`), the network, and the order of steps of the background workers (`workers`, `replicas`, `standbys`).
+//! Real are the protocols of `cluster::commit`, `cluster::recovery` and of a move's cutover, the state machine of the
+//! metadata log with its DDL lock, the times of leases, the supervisor's decisions and the placement of replicas.
+//! Simulated are PostgreSQL (`postgres`), Raft (`log`), the network, and the order of steps of the background workers
+//! (`workers`, `replicas`, `standbys`, `schema`).
 
 mod check;
 mod clients;
@@ -13,9 +15,11 @@ mod coordinator;
 mod executor;
 mod faults;
 mod log;
+mod moves;
 mod postgres;
 mod process;
 mod replicas;
+mod schema;
 mod server;
 mod standbys;
 mod workers;
@@ -33,43 +37,54 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn run(seed: u64, nodes: Option<u32>, left_out: Option<Safeguard>) -> Result<Summary, String> {
-    let world = World::new(seed, nodes, left_out);
-    let result = world.run();
-    if number("CLUSTER_SEED").is_some() {
-        println!("{}", world.events.borrow().join("\n"));
-    }
+    let result = World::new(seed, nodes, left_out).run();
     result.map_err(|fault| format!("{fault}; run it alone with CLUSTER_SEED={seed}"))
 }
 
-/// Runs the first `count` seeds on all cores, and adds up what has happened.
+/// Runs one seed, and also returns its events.
+fn trace(seed: u64) -> (Result<Summary, String>, Vec<String>) {
+    let world = World::new(seed, None, None);
+    world.events.replace(Some(Vec::new()));
+    (world.run(), world.events.take().unwrap_or_default())
+}
+
+/// Runs `count` seeds on all cores, and adds up what has happened. Each failure is printed at once, and fails
+/// the test at the end.
 fn run_all(count: u64, nodes: Option<u32>) -> Summary {
-    let next = AtomicU64::new(0);
+    let first = number("CLUSTER_FIRST_SEED").unwrap_or(0);
+    let (next, failed) = (AtomicU64::new(first), AtomicU64::new(0));
     let work = || {
         let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        let results = seeds.take_while(|seed| *seed < count).map(|seed| run(seed, nodes, None));
-        let stop_all = |fault| {
-            next.store(count, Ordering::Relaxed);
-            panic!("{fault}")
+        let results =
+            seeds.take_while(|seed| *seed < first + count).map(|seed| run(seed, nodes, None));
+        let report = |fault| {
+            println!("{fault}");
+            failed.fetch_add(1, Ordering::Relaxed);
+            Summary::default()
         };
-        results.map(|result| result.unwrap_or_else(stop_all)).sum::<Summary>()
+        results.map(|result| result.unwrap_or_else(report)).sum::<Summary>()
     };
-    std::thread::scope(|scope| {
+    let all = std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().map(|thread| thread.join().expect("no seed fails")).sum()
-    })
+        threads.into_iter().map(|thread| thread.join().expect("no panic")).sum()
+    });
+    assert_eq!(failed.into_inner(), 0, "seeds have failed");
+    all
 }
 
 #[test]
 fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
     if let Some(seed) = number("CLUSTER_SEED") {
-        return println!("{:?}", run(seed, None, None).unwrap_or_else(|fault| panic!("{fault}")));
+        let (result, events) = trace(seed);
+        println!("{}", events.join("\n"));
+        return println!("{:?}", result.unwrap_or_else(|fault| panic!("{fault}")));
     }
     let all = run_all(number("CLUSTER_SEEDS").unwrap_or(SEEDS), None);
     println!("{all:?}");
     // A simulation in which nothing happens proves nothing.
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
-    assert!(all.without_partitions > 0 && all.promoted_standbys > 0);
+    assert!(all.without_partitions > 0 && all.promoted_standbys > 0 && all.moves > 0);
 }
 
 #[test]
@@ -81,11 +96,7 @@ fn the_same_holds_for_a_hundred_nodes() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let events = |seed| {
-        let world = World::new(seed, None, None);
-        world.run().expect("no fault");
-        world.events.take()
-    };
+    let events = |seed| trace(seed).1;
     assert!(events(3) == events(3));
     assert!(events(3) != events(14), "the seed has no effect");
 }
@@ -93,7 +104,8 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn each_safeguard_is_needed() {
     for safeguard in Safeguard::ALL {
-        let found = (0..10 * SEEDS).find_map(|seed| run(seed, None, Some(safeguard)).err());
+        let mut seeds = (safeguard.first_seed()..).take(10 * SEEDS as usize);
+        let found = seeds.find_map(|seed| run(seed, None, Some(safeguard)).err());
         println!("without {safeguard:?}: {found:?}");
         assert!(found.is_some(), "nothing goes wrong without {safeguard:?}");
     }

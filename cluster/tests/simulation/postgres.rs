@@ -7,12 +7,15 @@
 //! - Transaction ids that have not reached the disk are given again after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use cluster::NodeId;
+use cluster::ddl_log::DdlPosition;
 use cluster::recovery::Decision;
 use cluster::txn::{Gid, Incarnation, TransactionName};
+use cluster::{NodeId, TokenId};
 
 use crate::executor::Time;
+use crate::schema::{Change, Part, Schema, Transfer};
 
 /// A position in a WAL: the number of records before it.
 pub type Position = usize;
@@ -25,6 +28,14 @@ pub type Row = usize;
 pub struct Writes {
     pub row: Row,
     pub partitions: Vec<Partition>,
+    pub part: Option<Rc<Part>>,
+}
+
+impl Writes {
+    /// The schema change of which this is a part.
+    pub fn token(&self) -> Option<TokenId> {
+        self.part.as_ref().map(|part| part.change.token)
+    }
 }
 
 #[derive(Clone)]
@@ -33,6 +44,18 @@ pub enum Record {
     Prepare(Gid, Writes),
     Finish(Gid, bool),
     DeleteDecisions(Vec<TransactionName>),
+    PassEntry(DdlPosition),
+}
+
+impl Record {
+    /// What logical decoding makes of the record: it sends no schema changes.
+    pub fn decoded(&self) -> Record {
+        let mut record = self.clone();
+        if let Record::Commit(writes, _) | Record::Prepare(_, writes) = &mut record {
+            writes.part = None;
+        }
+        record
+    }
 }
 
 /// What is visible on a server, or in the replicas of one.
@@ -41,6 +64,7 @@ pub struct Tables {
     pub rows: BTreeMap<Partition, BTreeSet<Row>>,
     pub decisions: BTreeMap<TransactionName, Decision>,
     pub prepared: BTreeMap<Gid, (Writes, Time)>,
+    pub schema: Rc<Schema>,
 }
 
 impl Tables {
@@ -51,6 +75,14 @@ impl Tables {
                     self.rows.entry(partition).and_modify(|rows| rows.extend([writes.row]));
                 }
                 self.decisions.extend(decision.map(|it| (it.transaction, it)));
+                if let Some(part) = writes.part {
+                    Rc::make_mut(&mut self.schema).apply(&part.change);
+                    part.change
+                        .transfers
+                        .iter()
+                        .for_each(|it| drop(self.rows.remove(&it.partition)));
+                    self.rows.extend(part.attached.clone());
+                }
             }
             Record::Prepare(gid, writes) => drop(self.prepared.insert(gid, (writes, now))),
             Record::Finish(gid, commits) => {
@@ -59,6 +91,7 @@ impl Tables {
                 }
             }
             Record::DeleteDecisions(names) => self.decisions.retain(|it, _| !names.contains(it)),
+            Record::PassEntry(position) => Rc::make_mut(&mut self.schema).position = position,
         }
     }
 
@@ -96,6 +129,14 @@ pub struct Stream {
 pub struct Replicas {
     pub tables: Tables,
     pub received: Position,
+    /// Whether a failover has ended the prepared transactions here, so that the stream cannot go on.
+    pub is_finished: bool,
+}
+
+impl Replicas {
+    pub fn new(tables: Tables, received: Position) -> Replicas {
+        Replicas { tables, received, is_finished: false }
+    }
 }
 
 /// What outlasts a crash.
@@ -119,7 +160,7 @@ pub struct Disk {
     pub has_inherited: bool,
     /// Whether the log has given the node's place to the standby, so that this server is fenced for good.
     pub is_replaced: bool,
-    /// The entries of the metadata log that the node has applied, and that its catalogue shows.
+    /// The entries of the metadata log that the node has applied, and that its list of members shows.
     pub applied: usize,
     pub catalog: usize,
 }
@@ -139,9 +180,12 @@ pub struct Memory {
     pub has_begun: bool,
     pub is_confirmed: bool,
     pub lease_until: Time,
+    /// The requests for the DDL lock that processes wait for or hold.
+    pub ddl_requests: BTreeSet<u64>,
 }
 
 pub struct Node {
+    pub id: NodeId,
     pub incarnation: Incarnation,
     pub is_running: bool,
     pub frozen_until: Time,
@@ -153,12 +197,43 @@ impl Node {
     /// Runs crash recovery, and begins a new incarnation.
     pub fn start(&mut self, now: Time) {
         for position in std::mem::take(&mut self.disk.waiting) {
-            self.disk.tables.apply(self.disk.wal[position].clone(), now);
+            self.make_visible(self.disk.wal[position].clone(), now);
         }
         self.disk.streams.values_mut().for_each(|stream| stream.flushed = None);
         let unconfirmed = if self.disk.named.is_empty() { 0 } else { self.disk.wal.len() };
         self.memory = Memory { last_xid: self.disk.last_xid, unconfirmed, ..Memory::default() };
         (self.incarnation, self.is_running) = (Incarnation(self.incarnation.0 + 1), true);
+    }
+
+    pub fn make_visible(&mut self, record: Record, now: Time) {
+        let part = match &record {
+            Record::Commit(writes, _) => writes.part.clone(),
+            Record::Finish(gid, true) => {
+                self.disk.tables.prepared.get(gid).and_then(|(writes, _)| writes.part.clone())
+            }
+            _ => None,
+        };
+        part.inspect(|part| self.drop_former_replicas(&part.change));
+        self.disk.tables.apply(record, now);
+    }
+
+    /// A replica follows one source, and so ends when its partition gets another node.
+    fn drop_former_replicas(&mut self, change: &Change) {
+        for Transfer { partition, source, destination, replica_nodes } in &change.transfers {
+            let is_new = |from: NodeId, to: NodeId| {
+                from == *destination && replica_nodes.iter().flatten().any(|node| *node == to)
+            };
+            for (_, stream) in self.disk.streams.iter_mut().filter(|it| !is_new(self.id, *it.0)) {
+                stream.partitions.remove(partition);
+            }
+            for (_, held) in self.disk.replicas.iter_mut().filter(|it| !is_new(*it.0, self.id)) {
+                held.tables.rows.remove(partition);
+            }
+            // The decisions of a node that has failed over are of no further use.
+            if replica_nodes.is_none() {
+                self.disk.replicas.retain(|of, it| of != source || !it.tables.rows.is_empty());
+            }
+        }
     }
 
     pub fn begin(&mut self, backend: Backend) -> u64 {
@@ -182,10 +257,19 @@ impl Node {
         self.memory.unconfirmed > 0
     }
 
-    pub fn is_locked(&self, partition: Partition) -> bool {
+    /// What the running and the prepared transactions have written.
+    pub fn open_writes(&self) -> impl Iterator<Item = &Writes> {
         let running = self.memory.backends.values().map(|backend| &backend.writes);
-        let prepared = self.disk.tables.prepared.values().map(|(writes, _)| writes);
-        running.chain(prepared).any(|writes| writes.partitions.contains(&partition))
+        running.chain(self.disk.tables.prepared.values().map(|(writes, _)| writes))
+    }
+
+    /// Whether a schema change keeps clients from the table.
+    pub fn is_table_locked(&self) -> bool {
+        self.open_writes().any(|writes| writes.part.as_ref().is_some_and(|part| part.locks_table))
+    }
+
+    pub fn is_locked(&self, partition: Partition) -> bool {
+        self.is_table_locked() || self.open_writes().any(|it| it.partitions.contains(&partition))
     }
 
     /// Terminates the sessions for which `is_ended` is true.

@@ -3,15 +3,17 @@
 use std::cell::{Cell, RefMut};
 use std::rc::Rc;
 
-use cluster::NodeId;
+use cluster::ddl_log::DdlTail;
 use cluster::metadata::MetadataCommand;
 use cluster::recovery::Failure;
 use cluster::txn::Incarnation;
+use cluster::{NodeId, TokenId};
 
 use crate::executor::Time;
-use crate::faults;
+use crate::faults::{self, Moment};
 use crate::log::Entry;
 use crate::postgres::{Backend, Node, Record};
+use crate::schema::Schema;
 use crate::world::{Safeguard, World};
 
 const CALL_TIMEOUT: Time = 3000;
@@ -54,16 +56,27 @@ pub struct Call<T> {
 pub struct Process {
     pub world: Rc<World>,
     pub id: NodeId,
-    /// The catalogue as of the start of the process's transaction.
+    /// The list of members and the schema as of the start of the process's transaction.
     pub catalog: Rc<Entry>,
+    pub schema: Rc<Schema>,
     /// The fencing token of the DDL lock, while the process believes to hold it.
-    pub token: Option<Time>,
+    pub token: Option<TokenId>,
+    /// The last change before that of the token.
+    pub after: DdlTail,
 }
 
 impl Process {
     pub fn new(world: &Rc<World>, id: NodeId) -> Process {
         let catalog = world.raft.borrow().entries[world.node(id).disk.catalog].clone();
-        Process { world: world.clone(), id, catalog, token: None }
+        let schema = world.node(id).disk.tables.schema.clone();
+        Process {
+            world: world.clone(),
+            id,
+            catalog,
+            schema,
+            token: None,
+            after: DdlTail::default(),
+        }
     }
 
     /// The same process in a new transaction.
@@ -95,7 +108,11 @@ impl Process {
 
     /// Lets other things happen between two steps of a protocol. Faults are aimed at these moments.
     pub async fn step(&self) {
-        self.sleep(faults::at_step(&self.world, self.id, false)).await;
+        self.step_at(Moment::Any).await;
+    }
+
+    pub async fn step_at(&self, moment: Moment) {
+        self.sleep(faults::at_step(&self.world, self.id, moment)).await;
     }
 
     /// Has a new process of another node do some work, which goes on if the caller has given up.
@@ -155,6 +172,14 @@ impl Process {
         Ok(is_applied)
     }
 
+    /// Whether this node has applied all schema changes, and none is under way.
+    pub fn is_current(&self) -> bool {
+        let latest = self.world.latest();
+        latest.metadata.ddl().token().is_none()
+            && latest.metadata.ddl().pending().is_none()
+            && self.node().disk.tables.schema.changes == latest.schema.changes
+    }
+
     pub fn has_lease(&self) -> bool {
         self.now() < self.node().memory.lease_until
     }
@@ -171,8 +196,13 @@ impl Process {
         let position = self.write(xid, &record)?;
         let terminated_at = || self.node().memory.backends[&xid].terminated_at;
         let is_cut_short = || terminated_at().is_some_and(|at| self.now() > at + TERMINATION_DELAY);
-        let is_decision = matches!(record, Record::Commit(_, Some(_)) | Record::Finish(..));
-        self.sleep(faults::at_step(&self.world, self.id, is_decision)).await;
+        let moment = match &record {
+            Record::Commit(writes, _) if writes.part.is_some() => Moment::SchemaChange,
+            Record::Finish(gid, _) if gid.token.is_some() => Moment::SchemaChange,
+            Record::Commit(_, Some(_)) | Record::Finish(..) => Moment::Commit,
+            _ => Moment::Any,
+        };
+        self.step_at(moment).await;
         let mut is_flushed = false;
         let is_over = || {
             is_flushed = self.node().followers_have(position + 1);
@@ -189,7 +219,7 @@ impl Process {
             && self.world.has(Safeguard::SilenceAfterTermination);
         let mut node = self.node();
         if node.disk.waiting.remove(&position) {
-            node.disk.tables.apply(record, self.now());
+            node.make_visible(record, self.now());
         }
         node.memory.backends.remove(&xid);
         if is_flushed && !may_be_overruled { Ok(()) } else { Err(Error::NoAnswer) }

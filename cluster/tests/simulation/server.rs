@@ -28,8 +28,20 @@ impl Process {
             waiting.any(|record| matches!(record, Record::Finish(other, _) if *other == gid))
         };
         require(!is_busy, "the prepared transaction is busy")?;
-        self.world.event(format!("node {} finishes {gid}: {commits}", self.id));
+        self.world.event(format_args!("node {} finishes {gid}: {commits}", self.id));
         self.commit_as(Backend::default(), Record::Finish(gid, commits)).await
+    }
+
+    /// Waits a while for the followers to have the WAL that is written now, and returns whether they do.
+    pub async fn followers_have_all(&self) -> bool {
+        let written = self.node().disk.wal.len();
+        self.world.executor.wait_until(FLUSH_TIMEOUT, || self.node().followers_have(written)).await
+    }
+
+    /// The parts of schema changes that are prepared on this server.
+    pub fn prepared_changes(&self) -> Vec<Gid> {
+        let node = self.node();
+        node.disk.tables.prepared.keys().filter(|gid| gid.token.is_some()).cloned().collect()
     }
 
     /// Whether a transaction that has not ended has written the decision row of `transaction`.
@@ -73,7 +85,7 @@ impl Server for Process {
     }
 
     fn has_partitions(&self, node: NodeId) -> bool {
-        self.catalog.placement.contains(&node)
+        self.schema.placement.contains(&node)
     }
 
     fn has_replicas(&self) -> Result<bool, Error> {
@@ -93,14 +105,11 @@ impl Server for Process {
     }
 
     fn log(&self, message: &str) {
-        self.world.event(format!("node {}: {message}", self.id));
+        self.world.event(format_args!("node {}: {message}", self.id));
     }
 
     async fn wait_for_followers(&mut self) -> Result<bool, Error> {
-        let written = self.node().disk.wal.len();
-        let is_waived = !self.world.has(Safeguard::RecoveryWaitsForFollowers);
-        let have_it = || is_waived || self.node().followers_have(written);
-        Ok(self.world.executor.wait_until(FLUSH_TIMEOUT, have_it).await)
+        Ok(!self.world.has(Safeguard::RecoveryWaitsForFollowers) || self.followers_have_all().await)
     }
 
     async fn local_outcome(&mut self, of: TransactionName) -> Result<LocalOutcome, Error> {
@@ -126,8 +135,9 @@ impl Server for Process {
         Ok(self.node().memory.backends.values().any(|backend| backend.decides.is_some()))
     }
 
-    async fn fate(&mut self, _: TokenId) -> Result<Option<Fate>, Error> {
-        unreachable!("no simulated client changes the schema")
+    async fn fate(&mut self, token: TokenId) -> Result<Option<Fate>, Error> {
+        self.step().await;
+        Ok(Some(self.applied().metadata.ddl().fate(token)))
     }
 
     async fn decisions(&mut self) -> Result<Vec<Decision>, Error> {
@@ -159,7 +169,7 @@ impl Server for Process {
         if self.node().disk.tables.decisions.contains_key(&transaction) {
             return Ok(());
         }
-        self.world.event(format!("node {} promises to abort {gid}", self.id));
+        self.world.event(format_args!("node {} promises to abort {gid}", self.id));
         let last_xid = self.node().memory.last_xid;
         self.node().memory.promised_at.insert(transaction, last_xid);
         let backend = Backend { decides: Some(transaction), ..Backend::default() };

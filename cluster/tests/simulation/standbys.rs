@@ -2,6 +2,7 @@
 //!
 //! A node is one server at a time. The replaced one must have lost its lease, and stops when the log replaces it.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cluster::NodeId;
@@ -10,7 +11,7 @@ use cluster::recovery::{Candidate, ask_for_place};
 use cluster::txn::Incarnation;
 
 use crate::executor::Time;
-use crate::postgres::{Disk, Replicas};
+use crate::postgres::{Disk, Record, Replicas, Tables, Writes};
 use crate::process::{Error, Process};
 use crate::world::{Safeguard, World};
 
@@ -26,7 +27,7 @@ pub fn add(world: &Rc<World>, node: NodeId) {
     assert!(world.append(MetadataCommand::Standby { node, command }));
     let disk = &mut world.node(node).disk;
     disk.streams.entry(STANDBY).or_default();
-    disk.standby = Some(Replicas { tables: disk.tables.clone(), received: 0 });
+    disk.standby = Some(Replicas::new(disk.tables.clone(), 0));
     let owned = world.clone();
     world.executor.spawn(None, async move {
         let mut standby = Standby { world: &owned, node, drawn: None, has_inherited: false };
@@ -120,10 +121,10 @@ fn stop_replaced(world: &Rc<World>, id: NodeId) {
 fn promote(world: &Rc<World>, id: NodeId, has_inherited: bool) {
     world.history.borrow_mut().promoted_standbys += 1;
     world.faults.borrow_mut().lost.take_if(|lost| *lost == id);
-    // A promotion of replicas that the log has decided was prepared on their node, and so on its standby.
+    // Replicas whose promotion the log has decided are complete on their node, and so on its standby.
     let latest = world.latest();
     let is_promoted = |on: NodeId, replicas: &Replicas| {
-        replicas.tables.rows.keys().any(|partition| latest.placement[*partition] == on)
+        replicas.tables.rows.keys().any(|partition| latest.schema.placement[*partition] == on)
     };
     for other in world.ids.iter().filter(|other| **other != id) {
         let disk = &mut world.node(*other).disk;
@@ -133,9 +134,9 @@ fn promote(world: &Rc<World>, id: NodeId, has_inherited: bool) {
     let mut node = world.node(id);
     let Disk { mut wal, standby, mut replicas, last_xid, applied, catalog, .. } =
         std::mem::take(&mut node.disk);
+    let Replicas { tables, received, .. } = standby.expect("not promoted");
+    wal.drain(received..).for_each(|record| undo_promotion(&record, &mut replicas));
     replicas.retain(|_, it| is_promoted(id, it));
-    let Replicas { tables, received } = standby.expect("not promoted");
-    wal.truncate(received);
     let forgotten = node.incarnation.0;
     node.disk = Disk {
         wal,
@@ -151,4 +152,17 @@ fn promote(world: &Rc<World>, id: NodeId, has_inherited: bool) {
     node.frozen_until = 0;
     drop(node);
     world.start(id);
+}
+
+/// The standby still has the replicas whose promotion it has not received.
+fn undo_promotion(record: &Record, replicas: &mut BTreeMap<NodeId, Replicas>) {
+    let Record::Commit(Writes { part: Some(part), .. }, _) = record else { return };
+    for transfer in part.change.transfers.iter().filter(|it| it.replica_nodes.is_none()) {
+        if let Some(rows) = part.attached.get(&transfer.partition) {
+            let held =
+                replicas.entry(transfer.source).or_insert(Replicas::new(Tables::default(), 0));
+            held.tables.rows.insert(transfer.partition, rows.clone());
+            held.is_finished = true;
+        }
+    }
 }

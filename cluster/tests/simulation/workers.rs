@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{LogVersion, MetadataCommand, ReplicaCommand, StandbyCommand};
-use cluster::recovery::{Log, fail_over, prepare_return, recover};
+use cluster::recovery::{Log, fail_over, prepare_return, recover, roll_back_if_void};
 use cluster::sharding::with_former_followers;
 use cluster::standby_sync::{Step, names_for};
 use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
@@ -16,9 +16,10 @@ use crate::executor::Time;
 use crate::process::{Error, Process};
 use crate::standbys::STANDBY;
 use crate::world::{LEASES, Safeguard, World};
-use crate::{clients, replicas};
+use crate::{clients, replicas, schema};
 
 const TICK: Time = 250;
+const RENEWAL_INTERVAL: Time = 1000;
 const RECOVERY_INTERVAL: Time = 2000;
 /// A stream that has confirmed nothing for this long is disconnected.
 const STREAM_TIMEOUT: Time = 1000;
@@ -37,13 +38,32 @@ pub fn start(world: &Rc<World>, id: NodeId) {
         });
     };
     repeat(TICK, |it| Box::pin(renew_lease(it)));
+    repeat(TICK, |it| Box::pin(update_members(it)));
     repeat(TICK, |it| Box::pin(apply_log(it)));
+    repeat(RENEWAL_INTERVAL, |it| Box::pin(schema::renew(it)));
     repeat(TICK, |it| Box::pin(drive_failovers(it)));
-    repeat(RECOVERY_INTERVAL, |mut it| Box::pin(async move { recover(&mut it).await.map(drop) }));
+    repeat(RECOVERY_INTERVAL, |it| Box::pin(finish_prepared(it)));
     process.clone().spawn(supervise);
     process.clone().spawn(replicas::receive);
     process.clone().spawn(replicas::rebuild);
+    if world.has_schema_changes {
+        process.clone().spawn(clients::administer);
+    }
     process.spawn(clients::work);
+}
+
+async fn update_members(process: Process) -> Result<(), Error> {
+    let disk = &mut process.node().disk;
+    disk.catalog = disk.applied;
+    Ok(())
+}
+
+async fn finish_prepared(mut process: Process) -> Result<(), Error> {
+    let mut rolled_back = Ok(());
+    for gid in process.prepared_changes() {
+        rolled_back = rolled_back.and(roll_back_if_void(&mut process, &gid).await);
+    }
+    recover(&mut process).await.and(rolled_back)
 }
 
 async fn renew_lease(process: Process) -> Result<(), Error> {
@@ -64,17 +84,18 @@ async fn renew_lease(process: Process) -> Result<(), Error> {
     Ok(())
 }
 
-/// Brings the catalogue up to date, and has a node that is down return.
+/// Brings the schema up to date, and has a node that is down return.
 async fn apply_log(mut process: Process) -> Result<(), Error> {
-    replicas::apply_promotions(&process)?;
-    let (node, catalog) = (process.id, process.again().catalog);
+    schema::catch_up(&process).await?;
+    let (node, Process { catalog, schema, .. }) = (process.id, process.again());
+    let position = schema.position;
     if catalog.is_active(node)
+        || position < catalog.metadata.ddl().tail().position
         || catalog.metadata.is_failing_over(node)
         || !process.node().memory.is_confirmed
     {
         return Ok(());
     }
-    let position = catalog.position;
     let command = match process.world.has(Safeguard::OverruledRowsAreDeleted) {
         true => prepare_return(&mut process, position).await?,
         false => Some(MetadataCommand::ReturnNode { node, position, follows_outcome: true }),
@@ -116,7 +137,7 @@ async fn check_followers(supervisor: &mut Supervisor, process: &Process) {
     match supervisor.check_lease(lease(process)) {
         Precaution::Hold => return,
         Precaution::TerminateClients if process.world.has(Safeguard::ClientsEndFirst) => {
-            process.world.event(format!("node {} terminates its clients", process.id));
+            process.world.event(format_args!("node {} terminates its clients", process.id));
             process.node().terminate(process.now(), |_| true);
         }
         _ => {}
@@ -128,7 +149,7 @@ async fn check_followers(supervisor: &mut Supervisor, process: &Process) {
         Step::Disconnect(_) => unreachable!("simulated WAL senders follow the setting at once"),
         Step::SetNames(names) => {
             process.step().await;
-            process.world.event(format!("node {} waits for {names:?}", process.id));
+            process.world.event(format_args!("node {} waits for {names:?}", process.id));
             let is_named =
                 |id: &&NodeId| names.as_ref().is_some_and(|it| it.contains(&format!("\"{id}\"")));
             process.node().disk.named = [&STANDBY]

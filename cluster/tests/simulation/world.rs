@@ -1,6 +1,7 @@
 //! The cluster of one run.
 
 use std::cell::{RefCell, RefMut};
+use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -59,6 +60,15 @@ impl Safeguard {
         Safeguard::StandbyInherits,
         Safeguard::StandbyAsksAgain,
     ];
+
+    /// Where the search for a fault without this safeguard begins. Two are rare, and have a seed that has shown theirs.
+    pub fn first_seed(self) -> u64 {
+        match self {
+            Safeguard::RecoveryWaitsForFollowers => 2959,
+            Safeguard::PromiseBinds => 15_415,
+            _ => 0,
+        }
+    }
 }
 
 pub struct World {
@@ -68,10 +78,13 @@ pub struct World {
     nodes: Vec<RefCell<Node>>,
     /// The number of replicas that each partition is to have.
     pub replicas: u16,
+    /// Whether partitions are moved and the table is altered beside the clients' transactions.
+    pub has_schema_changes: bool,
     pub raft: RefCell<Raft>,
     pub faults: RefCell<Faults>,
     pub history: RefCell<History>,
-    pub events: RefCell<Vec<String>>,
+    /// What has happened, if that is recorded.
+    pub events: RefCell<Option<Vec<String>>>,
     left_out: Option<Safeguard>,
 }
 
@@ -81,17 +94,22 @@ impl World {
         let executor = Executor::new(seed);
         let count = count.unwrap_or_else(|| executor.within(3..6) as u32);
         let ids: Vec<_> = (1..=count).map(NodeId).collect();
-        let node = |partition| {
-            let (incarnation, disk, memory) =
-                (Incarnation(0), Default::default(), Default::default());
-            let mut node = Node { incarnation, is_running: false, frozen_until: 0, disk, memory };
+        let raft = Raft::new(&ids);
+        let schema = Rc::new(raft.entries[0].schema.clone());
+        let node = |partition: usize| {
+            let (id, incarnation) = (ids[partition], Incarnation(0));
+            let (disk, memory) = Default::default();
+            let mut node =
+                Node { id, incarnation, is_running: false, frozen_until: 0, disk, memory };
             node.disk.tables.rows.entry(partition).or_default();
+            node.disk.tables.schema = schema.clone();
             RefCell::new(node)
         };
         Rc::new(World {
             nodes: (0..ids.len()).map(node).collect(),
             replicas: executor.within(1..3) as u16,
-            raft: RefCell::new(Raft::new(&ids)),
+            has_schema_changes: executor.one_in(2) && left_out.is_none(),
+            raft: RefCell::new(raft),
             faults: RefCell::default(),
             history: RefCell::default(),
             events: RefCell::default(),
@@ -136,7 +154,7 @@ impl World {
         if self.node(id).disk.is_replaced {
             return;
         }
-        self.event(format!("node {id} starts"));
+        self.event(format_args!("node {id} starts"));
         self.node(id).start(self.now());
         workers::start(self, id);
     }
@@ -171,7 +189,9 @@ impl World {
         self.left_out != Some(safeguard)
     }
 
-    pub fn event(&self, text: String) {
-        self.events.borrow_mut().push(format!("{:>6} {text}", self.now()));
+    pub fn event(&self, text: impl Display) {
+        if let Some(events) = &mut *self.events.borrow_mut() {
+            events.push(format!("{:>6} {text}", self.now()));
+        }
     }
 }
