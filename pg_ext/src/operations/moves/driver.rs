@@ -117,6 +117,9 @@ impl<'a> Driver<'a> {
         if !self.replicas.choose()? {
             return Ok(());
         }
+        if !self.replicas.are_registered()? {
+            self.register()?;
+        }
         self.note_phase("building replicas")?;
         self.replicas.build(self.report_progress)?;
         self.note_phase(phase_of(Step::CatchUp))

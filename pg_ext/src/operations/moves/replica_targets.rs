@@ -10,6 +10,7 @@ use super::target::{ReportProgress, SlotChanges, Target, answer, open_stream};
 use crate::ha::replicas::{does_not_follow, nodes_after_move};
 use crate::node::log_client::local_metadata;
 use crate::rpc::observers::Observers;
+use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{MOVE_CATCH_UP_INTERVAL, MOVE_REPLICA_SYNC_TIMEOUT};
 use crate::transfer::ChangeSource;
 
@@ -64,6 +65,22 @@ impl ReplicaTargets {
     /// Whether the same nodes would be chosen now. Needs a transaction.
     pub fn are_still_chosen(&mut self) -> Result<bool, Report> {
         Ok(self.wanted()? == self.nodes())
+    }
+
+    /// Whether each chosen node has the move's row, in which its copy's progress is kept. One that has joined since the
+    /// registration lacks it.
+    pub fn are_registered(&mut self) -> Result<bool, Report> {
+        let sql = "SELECT EXISTS (SELECT FROM shardman.move WHERE job_id = $1)";
+        for target in &mut self.targets {
+            if !target
+                .destination
+                .ask(RemoteQuery::new(sql, &[&self.relocation.job]))?
+                .one::<bool>()?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Fills the copies one after the other, until they have only to catch up.

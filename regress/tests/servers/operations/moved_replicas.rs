@@ -216,3 +216,23 @@ fn a_canceled_move_keeps_the_replica_and_leaves_no_copy() -> anyhow::Result<()> 
     ensure!(stage.in_sync()? == before);
     Ok(())
 }
+
+#[test]
+fn a_node_that_has_joined_during_the_move_gets_its_replica() -> anyhow::Result<()> {
+    let stage = Stage::with(1, 2)?;
+    let (copying, destination) =
+        (Failpoint::arm(&stage.cluster, "move-Copy")?, stage.owner()? % 3 + 1);
+    let job = stage.begin_move(destination)?;
+    let driver = copying.reached()?;
+    stage.cluster.dev(&["add"])?;
+    stage.admins[0].run("SELECT shardman.set_replevel('t', 3)")?;
+    driver.resume();
+    until(&stage.admins[0], &format!("ended IS NOT NULL FROM shardman.cmd_log WHERE id = {job}"))?;
+    jobs::succeeded(&stage.cluster, job)?;
+    until(
+        &stage.admins[0],
+        "bool_or(in_sync) FROM shardman.replicas WHERE rel = 't'::regclass AND node_id = 4",
+    )?;
+    let fourth = stage.cluster.superuser(4)?;
+    are_equal(&[stage.all(), vec![&fourth]].concat())
+}
