@@ -39,6 +39,10 @@ pub struct RemoteError {
 }
 
 impl RemoteError {
+    /// The message of the error that [`RemoteError::of_moved_partition`] makes.
+    pub const PARTITION_HAS_MOVED: &[u8] =
+        b"a partition that the statement uses has moved to another node";
+
     /// Reads the fields of a message; unknown ones are skipped.
     pub fn read(mut fields: ErrorFields<'_>) -> std::io::Result<RemoteError> {
         let mut error = RemoteError::default();
@@ -80,7 +84,7 @@ impl RemoteError {
         }
         RemoteError {
             sqlstate: Some(SqlState::SERIALIZATION_FAILURE),
-            message: b"a partition that the statement uses has moved to another node".to_vec(),
+            message: RemoteError::PARTITION_HAS_MOVED.to_vec(),
             detail: Some(self.message),
             hint: Some(b"Run the transaction again.".to_vec()),
             ..self

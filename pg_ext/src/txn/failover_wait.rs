@@ -20,7 +20,7 @@ use crate::node::session_kind::is_known_user_session;
 use crate::node::{log_client, outages, serving};
 use crate::settings;
 use crate::timeouts::FAILOVER_WAIT_POLL_INTERVAL;
-use crate::txn::advisory;
+use crate::txn::{advisory, old_snapshots};
 
 /// Volatile built-in functions that may be called again.
 const REPEATABLE_FUNCTIONS: [&str; 8] = [
@@ -67,6 +67,8 @@ pub enum Cause {
     Outage,
     /// A node has been started or promoted and does not serve yet, or lacks its lease during an election.
     NotServing,
+    /// A partition has moved, or its replica was promoted. This node's shard map follows in a moment.
+    Moved,
 }
 
 impl Cause {
@@ -80,6 +82,9 @@ impl Cause {
                 // The clients of a server that may have been replaced have to go to another one.
                 let is_replaced = serving::has_stepped_down() || serving::may_be_failed_over();
                 (!is_replaced).then_some(Cause::NotServing)
+            }
+            SqlState::SERIALIZATION_FAILURE if old_snapshots::is_about_move(message) => {
+                Some(Cause::Moved)
             }
             SqlState::SERIALIZATION_FAILURE => outages::going_on().next().map(|_| Cause::Outage),
             _ => None,
@@ -176,7 +181,7 @@ impl Wait {
                 _ => lost.iter().map(|node| metadata.outlook(*node)).max(),
             };
             let least = match cause {
-                Some(Cause::NotServing) => Outlook::Undecided,
+                Some(Cause::NotServing | Cause::Moved) => Outlook::Undecided,
                 Some(Cause::Outage) | None => Outlook::Settled,
             };
             match outlook.map_or(least, |it| it.max(least)) {

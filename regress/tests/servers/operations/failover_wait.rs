@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use anyhow::ensure;
-use regress::{Session, TestCluster, eventually, keys_on_node};
+use regress::{Failpoint, Session, TestCluster, eventually, keys_on_node};
 
 use super::bank::{BOUND, add_standby, grows_by};
 use super::lost_disk::have_replicas;
-use super::promotion::{T, cluster_of};
-use crate::waiting::{code_of, until};
+use super::promotion::{T, cluster_of, ensure_changed};
+use crate::waiting::{code_of, pause_worker, until};
 
 /// Longer than any failover on a busy machine.
 const PATIENT: &str = "SET shardman.failover_wait = '50s'";
@@ -320,4 +320,33 @@ fn a_statement_waits_for_a_node_that_lacks_its_lease() -> anyhow::Result<()> {
         ensure!(are_refused && waiting.join().expect("no panic")? == 0);
         Ok(())
     })
+}
+
+#[test]
+fn statements_that_meet_a_planned_promotion_run_again() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (keys, source) = (keys_on_node(&cluster, T, 3)?, cluster.superuser(3)?);
+    let join = format!("SELECT count(*) FROM {T} AS a JOIN {T} AS b USING (id)");
+    let insert =
+        format!("INSERT INTO {T} VALUES ({}, 0) ON CONFLICT (id) DO UPDATE SET v = 1", keys[1]);
+    // The queues would commit the prepared parts.
+    let queues = [
+        pause_worker(&cluster.superuser(2)?, "schema worker")?,
+        pause_worker(&source, "schema worker")?,
+    ];
+    let accepted = Failpoint::arm(&cluster, "ddl-accepted")?;
+    cluster.superuser(1)?.run("SELECT shardman.drain_node(3, promote => true)")?;
+    let driver = accepted.reached()?;
+    let mut clients = Vec::new();
+    for sql in [add_one(keys[0]), join, insert] {
+        let session = cluster.session(2)?;
+        clients.push(std::thread::spawn(move || session.run(&sql)));
+    }
+    until(
+        &source,
+        "count(*) = 3 FROM pg_stat_activity WHERE wait_event = 'relation' AND backend_type = 'client backend'",
+    )?;
+    drop((driver, queues));
+    clients.into_iter().try_for_each(|client| client.join().expect("no panic"))?;
+    ensure_changed(&one, T, &keys[..2])
 }
