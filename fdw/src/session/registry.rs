@@ -68,6 +68,7 @@ pub fn take_lost_nodes() -> Vec<NodeId> {
 /// a remote transaction it is always the session that the transaction began on.
 pub fn acquire(target: Target) -> Result<Rc<Slot>, Error> {
     idle::begin_use();
+    check_writes_are_kept()?;
     let slot = find_or_add(target);
     if let Some(destination) = needs_opening(&slot)? {
         slot.is_lost.set(true);
@@ -78,6 +79,23 @@ pub fn acquire(target: Target) -> Result<Rc<Slot>, Error> {
         slot.put(session);
     }
     Ok(slot)
+}
+
+/// Fails if the transaction has written on a node that may have failed over since. It would go on with the promoted
+/// replicas, and read rows without its own changes.
+fn check_writes_are_kept() -> Result<(), Error> {
+    SLOTS.with(|slots| {
+        for slot in slots.borrow().iter() {
+            if let Ok(Some(mut session)) = slot.try_lease()
+                && session.depth > 0
+                && session.wrote
+                && session.give_up_after_outage()
+            {
+                session.check_usable()?;
+            }
+        }
+        Ok(())
+    })
 }
 
 /// How the session of a slot is to be opened; `None` if it can be used.

@@ -242,11 +242,14 @@ impl Session {
         self.node.map_or(0, |node| Outage::of(node).number)
     }
 
-    /// Gives the connection up if its node was marked down, or began to fail over, during the remote transaction.
-    pub fn give_up_after_outage(&mut self) {
-        if self.latest_outage() != self.outage {
+    /// Gives the connection up if its node was marked down, or began to fail over, during the remote transaction, and
+    /// returns whether it did.
+    pub fn give_up_after_outage(&mut self) -> bool {
+        let had_outage = self.latest_outage() != self.outage;
+        if had_outage {
             self.connection.give_up("the node was marked down during the transaction");
         }
+        had_outage
     }
 
     fn begin(&mut self) -> Result<(), Error> {

@@ -1,4 +1,4 @@
-//! Transactions whose row locks are on a node that freezes and fails over.
+//! Transactions whose row locks or writes are on a node that freezes and fails over.
 
 use anyhow::ensure;
 use regress::{Failpoint, Session, TestCluster, keys_on_node};
@@ -31,6 +31,21 @@ fn a_commit_fails_if_its_locks_were_on_a_node_that_has_failed_over() -> anyhow::
     for commit in commits? {
         ensure!(code_of(&commit) == Some("08006"), "{commit:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_transaction_does_not_read_a_promoted_replica_that_lacks_its_writes() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (session, key) = (cluster.session(2)?, keys_on_node(&cluster, T, 3)?[0]);
+    session.run(&format!("BEGIN; UPDATE {T} SET v = 1 WHERE id = {key}"))?;
+    cluster.on_node("pause", 3)?;
+    let failed_over =
+        until_failed_over(&one, 3).and_then(|()| until_failed_over(&cluster.session(2)?, 3));
+    let read = session.run(&format!("SELECT v FROM {T} WHERE id = {key}"));
+    cluster.on_node("resume", 3)?;
+    failed_over?;
+    ensure!(code_of(&read) == Some("08006"), "{read:?}");
     Ok(())
 }
 
