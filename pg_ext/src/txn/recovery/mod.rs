@@ -1,11 +1,13 @@
 //! Finishing what a crash interrupted: participants that are still prepared.
 //!
 //! The protocols are in `cluster::recovery`, and `server` carries out their steps. Transactions that block a
-//! failover are ended (`unblocker`), and so are sessions that hold locks for a node that is down (`abandoned`).
+//! failover are ended (`unblocker`), and so are sessions that hold locks for a node that is down (`abandoned`) or
+//! connections that a failover needs (`headroom`).
 
 mod abandoned;
 mod background;
 mod decision;
+mod headroom;
 mod local;
 mod lockers;
 mod nodes;

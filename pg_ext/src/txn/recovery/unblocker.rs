@@ -17,6 +17,7 @@ use pgrx::prelude::*;
 use raft::{Request, Response};
 
 use super::abandoned::Abandoned;
+use super::headroom::free_connections;
 use crate::catalog::{catalog, find_catalog, queries};
 use crate::node::log_client::{self, local_metadata};
 use crate::node::serving::{Serving, serving};
@@ -63,6 +64,7 @@ impl Unblocker {
     /// Checks once for blockers, outside a transaction. While there may be any, returns the time until the next check.
     pub fn look(&mut self) -> Result<Option<Duration>, Report> {
         self.abandoned.end_sessions()?;
+        free_connections()?;
         if serving() != Serving::Behind && !is_any_failing_over()? {
             self.first_seen.clear();
             return Ok(None);

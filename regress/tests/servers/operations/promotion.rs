@@ -800,3 +800,18 @@ fn a_write_of_a_partition_with_a_single_replica_cannot_be_prepared() -> anyhow::
     ))?;
     are_refused(&one, &[("PREPARE TRANSACTION 'mine'", "0A000")])
 }
+
+#[test]
+fn a_failover_frees_connections_on_a_replica_node_that_has_none_left() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let two = cluster.superuser(2)?;
+    let launchers = [
+        pause_worker(&cluster.superuser(1)?, "job launcher")?,
+        pause_worker(&two, "job launcher")?,
+    ];
+    cluster.on_node("kill", 3)?;
+    until(&two, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    let _idle: Vec<_> = std::iter::from_fn(|| cluster.session(1).ok()).collect();
+    drop(launchers);
+    until_failed_over(&two, 3)
+}
