@@ -17,6 +17,7 @@ use raft::{RaftError, Request, Response};
 
 use crate::ha::replicas::{self, name_of, replica_node_of};
 use crate::node::identity::my_identity_if_any;
+use crate::node::session_kind::NODE_ROLE;
 use crate::node::worker::LastError;
 use crate::node::{incarnation, log_client, serving, unconfirmed_commits};
 use crate::rpc::autonomous::AutonomousConnection;
@@ -257,7 +258,7 @@ fn known(me: NodeId) -> Result<Option<Known>, Report> {
         Err(RaftError::EarlierIncarnation { .. } | RaftError::Copy { .. }) => {
             // This is permanent: commits keep waiting for the former standby, which confirms none.
             serving::fence_clients(REPLACED_SERVER_FENCE_DURATION);
-            return Ok(None);
+            return end_waiting_clients().map(|()| None);
         }
         _ => return Ok(None),
     };
@@ -344,6 +345,16 @@ fn set_names(names: Option<&str>) -> Result<(), Report> {
         libc::kill(pg_sys::PostmasterPid, libc::SIGHUP);
     }
     Ok(())
+}
+
+/// Ends the clients that wait for a lock on a replaced server. A statement is refused only after it has locked its
+/// tables, and commits and prepared transactions keep their locks here forever.
+fn end_waiting_clients() -> Result<(), Report> {
+    query::update(
+        "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity AS a JOIN pg_roles AS r ON r.oid = a.usesysid
+         WHERE a.backend_type = 'client backend' AND a.wait_event_type = 'Lock' AND NOT r.rolsuper AND r.rolname::text <> $1",
+        &[NODE_ROLE.to_string_lossy().into_owned().into()],
+    )
 }
 
 /// Ends the sessions of other clients, in every database; with `only_writers`, those that are writing or committing.

@@ -10,7 +10,7 @@ use regress::{
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::{Server, stop};
-use crate::waiting::until;
+use crate::waiting::{code_of, until};
 
 #[test]
 fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
@@ -45,6 +45,12 @@ fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
         Ok((error.code().code() == "55000").then_some(()))
     })?;
     let directory = old.value("SHOW data_directory")?;
+    // Its commits keep their locks forever, and no client is left waiting for these.
+    old.run("BEGIN; LOCK pg_description")?;
+    let client =
+        Session::open(&format!("{} options='-c statement_timeout=30s'", cluster.connstr(3)))?;
+    let read = client.run("SELECT FROM pg_description");
+    ensure!(code_of(&read) == Some("57P01"), "{read:?}");
     drop(old);
     cluster.on_node("stop", 3)?;
 
