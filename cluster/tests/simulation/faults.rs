@@ -99,15 +99,20 @@ pub async fn cause(world: Rc<World>) {
     }
     world.faults.borrow_mut().armed = None;
     executor.sleep(2 * LONGEST_FAULT).await;
-    // Without a complete failover the node's rows exist nowhere else, which is no fault of the protocols.
+    // Without a complete failover the node's rows exist nowhere else, which is no fault of the protocols. Nor is it
+    // one that the others have no majority.
     let latest = world.latest();
-    let is_needed = |id: &mut NodeId| {
+    let is_needed = |id: &NodeId| {
         latest.metadata.failover_outcome(*id).is_none()
             || latest.schema.placement.contains(id)
+            || !world.ids.iter().any(|other| world.reaches_log(*other))
             || world.ids.iter().any(|other| latest.metadata.is_failing_over(*other))
     };
-    let needed = world.faults.borrow_mut().lost.take_if(is_needed);
-    needed.into_iter().for_each(|id| world.start(id));
+    let needed = world.faults.borrow().lost.filter(is_needed);
+    if let Some(id) = needed {
+        world.faults.borrow_mut().lost = None;
+        world.start(id);
+    }
 }
 
 /// Lets the armed faults strike if their step has come. Returns for how long the process stands still.
