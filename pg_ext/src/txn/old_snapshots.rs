@@ -159,17 +159,10 @@ unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
     }
 }
 
-/// The error of a statement whose sender counts on other partitions than this node has.
-pub fn other_placement() -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE, OTHER_PLACEMENT)
-        .hint("Run the statement again.")
-}
-
-const OTHER_PLACEMENT: &str = "a partition has moved while the statement began";
-
 /// Whether an error's message says that a partition has moved, on this node or another. Raises nothing.
 pub fn is_about_move(message: &[u8]) -> bool {
-    [OTHER_PLACEMENT.as_bytes(), RemoteError::PARTITION_HAS_MOVED].contains(&message)
+    message == RemoteError::PARTITION_HAS_MOVED
+        || message.starts_with(b"a partition has moved ")
         || message.ends_with(b"\" with a snapshot from before a move")
 }
 

@@ -31,7 +31,6 @@ use crate::rpc::effective_user;
 use crate::rpc::node_session::wait_in_recv;
 use crate::settings;
 use crate::tables::{current_of, replicated, sequence, unique, via_parent};
-use crate::txn::old_snapshots;
 
 static mut PREVIOUS: pg_sys::planner_hook_type = None;
 
@@ -355,7 +354,11 @@ fn check_share(share: Share) -> Result<(), Report> {
     if Share::of(share.group, &placement, here) == share {
         return Ok(());
     }
-    Err(old_snapshots::other_placement())
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "a partition has moved while the statement began",
+    )
+    .hint("Run the statement again."))
 }
 
 /// Whether a sharded table is read anywhere in the query. Views and subqueries
