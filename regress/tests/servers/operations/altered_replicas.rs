@@ -50,7 +50,8 @@ fn have_indexes(all: &[&Session]) -> anyhow::Result<()> {
     all.iter().try_for_each(|session| {
         let counts = session.rows(
             "SELECT DISTINCT (SELECT count(*) FROM pg_index WHERE indrelid = c.oid AND indisvalid)
-             FROM pg_class AS c WHERE relname ~ '^(t|shard_[0-9]+_t_[0-9]+)$' AND relkind <> 'f'",
+             FROM pg_class AS c WHERE relname ~ '^(t|shard_[0-9]+_t_[0-9]+)$' AND relkind <> 'f'
+               AND relnamespace <> 'shardman_moving'::regnamespace",
         )?;
         ensure!(counts.len() == 1, "{counts:?} indexes");
         Ok(())
