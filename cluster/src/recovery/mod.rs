@@ -15,7 +15,6 @@ mod standby;
 
 pub use answer::{answer, decided_elsewhere};
 pub use failover::{FailoverDriver, Progress, Replica, fail_over};
-pub use orphans::roll_back_if_void;
 pub use outcome::{decided_by_failover, prepare_return, record_outcome};
 pub use pass::{Tally, recover};
 pub use server::{Decision, Failure, Log, Peer, Prepared, Server};

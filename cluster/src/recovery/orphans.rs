@@ -7,17 +7,22 @@ use crate::NodeId;
 use crate::ddl_log::Fate;
 use crate::txn::{Answer, Gid, Verdict, decide_without_coordinator, is_committed_nowhere};
 
-/// Rolls back a part of a schema change that is prepared here, if the log will never accept that change. The DDL queue,
-/// which commits such parts, cannot do this: it may be waiting for the part's locks.
-pub async fn roll_back_if_void<S: Server>(server: &mut S, gid: &Gid) -> Result<(), S::Error> {
-    let Some(token) = gid.token else { return Ok(()) };
-    if server.fate(token).await? != Some(Fate::Void) {
-        return Ok(());
-    }
-    server.finish(&Prepared { node: server.id(), gid: gid.clone(), is_old: true }, false).await
-}
-
 impl<S: Server> Pass<'_, S> {
+    /// Rolls back the local parts of schema changes that the log will never accept. The DDL queue, which commits such
+    /// parts, cannot do this: it may be waiting for their locks.
+    pub async fn roll_back_void_parts(&mut self) -> Result<(), S::Error> {
+        for gid in self.server.prepared_changes()? {
+            let Some(token) = gid.token else { continue };
+            let part = Prepared { node: self.server.id(), gid, is_old: true };
+            match self.server.fate(token).await {
+                Ok(Some(Fate::Void)) => self.finish(&part, false).await,
+                Ok(_) => {}
+                Err(error) => self.note_failure(&part, &error),
+            }
+        }
+        Ok(())
+    }
+
     /// Finishes the local parts whose outcome another node knows, and records what is known of the rest.
     pub async fn finish_orphans(&mut self) -> Result<(), S::Error> {
         let me = self.server.id();

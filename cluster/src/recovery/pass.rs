@@ -40,17 +40,19 @@ pub(super) struct Pass<'a, S> {
 pub async fn recover<S: Server>(server: &mut S) -> Result<Tally, S::Error> {
     let all = server.members();
     let members: Vec<_> = all.iter().copied().filter(|member| !member.is_witness).collect();
-    if members.len() < 2 || member(&members, server.id()).is_none() {
-        return Ok(Tally::default());
-    }
-    if !server.wait_for_followers().await? {
-        // If the standby were promoted, it would not know of what this pass finishes.
-        return Ok(Tally { leftovers: Leftovers::Some, ..Tally::default() });
-    }
-    // Read before the listing: only these may be settled by it.
-    let mut decided = server.decisions().await?;
+    let is_alone = members.len() < 2 || member(&members, server.id()).is_none();
     let (prepared, listing, tally) = Default::default();
     let mut pass = Pass { server, members, prepared, listing, tally };
+    pass.roll_back_void_parts().await?;
+    if is_alone {
+        return Ok(pass.tally);
+    }
+    if !pass.server.wait_for_followers().await? {
+        // If the standby were promoted, it would not know of what this pass finishes.
+        return Ok(Tally { leftovers: Leftovers::Some, ..pass.tally });
+    }
+    // Read before the listing: only these may be settled by it.
+    let mut decided = pass.server.decisions().await?;
     pass.list().await;
     pass.finish_own().await?;
     pass.finish_orphans().await?;
@@ -64,9 +66,14 @@ pub async fn recover<S: Server>(server: &mut S) -> Result<Tally, S::Error> {
 impl<S: Server> Pass<'_, S> {
     /// Commits a part or rolls it back. After an error the next pass tries again.
     pub async fn finish(&mut self, part: &Prepared, commits: bool) {
-        let Err(error) = self.server.finish(part, commits).await else {
-            return self.tally.finished += 1;
-        };
+        match self.server.finish(part, commits).await {
+            Ok(()) => self.tally.finished += 1,
+            Err(error) => self.note_failure(part, &error),
+        }
+    }
+
+    /// Records why a part stays prepared.
+    pub fn note_failure(&mut self, part: &Prepared, error: &S::Error) {
         if part.gid.transaction.coordinator == self.server.id() {
             self.tally.leftovers = Leftovers::Some;
         }

@@ -77,6 +77,8 @@ pub trait Server: Log {
     fn is_recognised(&self) -> Result<bool, Self::Error>;
     /// Whether an incarnation belongs to a server that this one, a copy, has replaced.
     fn is_forgotten(&self, incarnation: Incarnation) -> bool;
+    /// The parts of schema changes that are prepared.
+    fn prepared_changes(&self) -> Result<Vec<Gid>, Self::Error>;
     /// Writes a line to the server's log.
     fn log(&self, message: &str);
 

@@ -25,6 +25,7 @@ pub struct History {
     pub without_partitions: u64,
     pub promoted_standbys: u64,
     pub moves: u64,
+    pub old_copies: u64,
 }
 
 impl History {
@@ -59,6 +60,7 @@ pub struct Summary {
     pub without_partitions: u64,
     pub promoted_standbys: u64,
     pub moves: u64,
+    pub old_copies: u64,
 }
 
 impl Sum for Summary {
@@ -71,6 +73,7 @@ impl Sum for Summary {
             without_partitions: sum.without_partitions + it.without_partitions,
             promoted_standbys: sum.promoted_standbys + it.promoted_standbys,
             moves: sum.moves + it.moves,
+            old_copies: sum.old_copies + it.old_copies,
         })
     }
 }
@@ -119,6 +122,7 @@ pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String
     let mut summary = Summary {
         promotions: history.promotions,
         moves: history.moves,
+        old_copies: history.old_copies,
         lost_disks,
         without_partitions: history.without_partitions,
         promoted_standbys: history.promoted_standbys,

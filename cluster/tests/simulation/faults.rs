@@ -7,6 +7,7 @@ use std::rc::Rc;
 use cluster::NodeId;
 
 use crate::executor::Time;
+use crate::postgres::Disk;
 use crate::world::{LIFETIME, World};
 
 /// The replicas are in sync by then, and the first leases have expired.
@@ -19,6 +20,8 @@ enum Kind {
     /// The server is restarted at once, and crashes again.
     Relapse,
     LostDisk,
+    /// The disk is lost, and the server is started on a backup of it.
+    OldCopy,
     Freeze,
     /// One process stands still, as behind a slow disk.
     Stall,
@@ -34,11 +37,12 @@ enum Kind {
     ClockJump,
 }
 
-const KINDS: [Kind; 10] = [
+const KINDS: [Kind; 11] = [
     Kind::Crash,
     Kind::Relapse,
     Kind::StalledStreams,
     Kind::LostDisk,
+    Kind::OldCopy,
     Kind::Freeze,
     Kind::Stall,
     Kind::Termination,
@@ -71,6 +75,8 @@ pub struct Faults {
     pub has_clock_jumped: bool,
     /// The node that does not come back, unless the cluster cannot do without it.
     pub lost: Option<NodeId>,
+    /// The disks of the nodes without a standby, as they were before the first fault.
+    backups: BTreeMap<NodeId, Disk>,
 }
 
 impl Faults {
@@ -86,6 +92,8 @@ pub async fn cause(world: Rc<World>) {
     let kinds: Vec<_> = (0..4).map(|_| choose(&KINDS)).collect();
     let interval = executor.within(2000..12_000);
     executor.sleep(FIRST_FAULT).await;
+    let disks = world.ids.iter().map(|id| (*id, world.node(*id).disk.clone()));
+    world.faults.borrow_mut().backups = disks.filter(|(_, disk)| disk.standby.is_none()).collect();
     while world.now() < LIFETIME {
         let together = (0..executor.within(1..4)).map(|_| choose(&kinds)).collect();
         let (aim, steps) = match executor.within(0..5) {
@@ -111,6 +119,10 @@ pub async fn cause(world: Rc<World>) {
     let needed = world.faults.borrow().lost.filter(is_needed);
     if let Some(id) = needed {
         world.faults.borrow_mut().lost = None;
+        let original = world.node(id).original.take();
+        if let Some(disk) = original {
+            world.node(id).disk = disk;
+        }
         world.start(id);
     }
 }
@@ -136,11 +148,17 @@ fn strike(world: &Rc<World>, faults: &mut Faults, id: NodeId, kind: Kind) -> Tim
     let length = executor.within(100..LONGEST_FAULT);
     world.event(format_args!("{kind:?} on node {id} for {length} ms"));
     match kind {
-        Kind::Crash | Kind::Relapse | Kind::LostDisk if !world.node(id).is_running => {}
-        Kind::LostDisk if faults.lost.is_none() => {
-            (faults.lost, world.node(id).is_running) = (Some(id), false)
+        Kind::Crash | Kind::Relapse | Kind::LostDisk | Kind::OldCopy
+            if !world.node(id).is_running || faults.lost == Some(id) => {}
+        Kind::LostDisk | Kind::OldCopy if faults.lost.is_none() => {
+            (faults.lost, world.node(id).is_running) = (Some(id), false);
+            if let Some(backup) =
+                faults.backups.remove(&id).filter(|_| matches!(kind, Kind::OldCopy))
+            {
+                executor.spawn(None, restore(world.clone(), id, backup, length / 4));
+            }
         }
-        Kind::Crash | Kind::Relapse | Kind::LostDisk => {
+        Kind::Crash | Kind::Relapse | Kind::LostDisk | Kind::OldCopy => {
             world.node(id).is_running = false;
             let world = world.clone();
             executor.spawn(None, async move {
@@ -173,4 +191,13 @@ fn strike(world: &Rc<World>, faults: &mut Faults, id: NodeId, kind: Kind) -> Tim
         Kind::ClockJump => faults.has_clock_jumped = true,
     }
     0
+}
+
+/// Starts a lost node's server on a backup.
+async fn restore(world: Rc<World>, id: NodeId, backup: Disk, delay: Time) {
+    world.executor.sleep(delay).await;
+    let original = std::mem::replace(&mut world.node(id).disk, backup);
+    world.node(id).original = Some(original);
+    world.history.borrow_mut().old_copies += 1;
+    world.start(id);
 }

@@ -1,5 +1,5 @@
 //! A whole cluster under one seed: clients commit, partitions move and the schema changes while nodes crash, freeze, are
-//! cut off and lose their disks.
+//! cut off, lose their disks and are started on old copies of them.
 //!
 //! Time is virtual, one thread runs everything and all chance comes from the seed, so the same seed gives the same run.
 //! `CLUSTER_SEED=n` runs one and prints its events, and `CLUSTER_SEEDS=n` runs that many, from `CLUSTER_FIRST_SEED` on.
@@ -85,6 +85,7 @@ fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
     // A simulation in which nothing happens proves nothing.
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
     assert!(all.without_partitions > 0 && all.promoted_standbys > 0 && all.moves > 0);
+    assert!(all.old_copies > 0);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use crate::postgres::{Partition, Position, Row};
 use crate::process::{Error, Process, require};
 use crate::replicas::{GROUP, copy_decisions, number};
 use crate::schema::{Change, Transfer};
+use crate::world::Safeguard;
 
 const SYNC_TIMEOUT: Time = 3000;
 
@@ -118,7 +119,9 @@ impl Cutover for Driver {
     }
 
     async fn hold_off_failover(&mut self) -> Result<(), Error> {
-        self.kind = EntryKind::Intent;
+        if self.process.world.has(Safeguard::CutoverLeavesIntent) {
+            self.kind = EntryKind::Intent;
+        }
         Ok(())
     }
 

@@ -118,7 +118,7 @@ pub struct Backend {
 }
 
 /// The source's side of the changes for one replica node.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Stream {
     pub partitions: BTreeSet<Partition>,
     /// What the replica node has confirmed, and when.
@@ -126,6 +126,7 @@ pub struct Stream {
 }
 
 /// The replicas of one node's partitions.
+#[derive(Clone)]
 pub struct Replicas {
     pub tables: Tables,
     pub received: Position,
@@ -140,7 +141,7 @@ impl Replicas {
 }
 
 /// What outlasts a crash.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Disk {
     pub wal: Vec<Record>,
     pub tables: Tables,
@@ -190,6 +191,8 @@ pub struct Node {
     pub is_running: bool,
     pub frozen_until: Time,
     pub disk: Disk,
+    /// The node's own disk, while the server runs on an old copy of it.
+    pub original: Option<Disk>,
     pub memory: Memory,
 }
 
@@ -203,6 +206,11 @@ impl Node {
         let unconfirmed = if self.disk.named.is_empty() { 0 } else { self.disk.wal.len() };
         self.memory = Memory { last_xid: self.disk.last_xid, unconfirmed, ..Memory::default() };
         (self.incarnation, self.is_running) = (Incarnation(self.incarnation.0 + 1), true);
+    }
+
+    /// Whether the server runs on a copy that the cluster does not recognise. It answers calls all the same.
+    pub fn is_old_copy(&self) -> bool {
+        self.original.is_some()
     }
 
     pub fn make_visible(&mut self, record: Record, now: Time) {

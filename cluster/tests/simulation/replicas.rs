@@ -2,7 +2,7 @@
 
 use cluster::ddl_log::{DdlPosition, EntryKind};
 use cluster::metadata::Zones;
-use cluster::recovery::{FailoverDriver, Log, Replica, decided_elsewhere, record_outcome};
+use cluster::recovery::{FailoverDriver, Log, Replica, Server, decided_elsewhere, record_outcome};
 use cluster::sharding::{DecisionCopy, Place, Replicated, decision_followers, missing};
 use cluster::txn::Incarnation;
 use cluster::{NodeId, PartitionNumber, TableId, TokenId};
@@ -11,6 +11,7 @@ use crate::executor::Time;
 use crate::postgres::{Partition, Record, Replicas, Tables};
 use crate::process::{Error, Process, require};
 use crate::schema::Transfer;
+use crate::world::Safeguard;
 
 pub const GROUP: TableId = TableId(1);
 const POLL_INTERVAL: Time = 40;
@@ -55,6 +56,19 @@ impl Process {
         }
         let active = catalog.metadata.active_nodes();
         decision_followers(self.id, self.world.replicas, &active, &Zones::default())
+    }
+
+    /// What `node` answers; `None` if it is down, is not recognised or does not answer.
+    async fn ask_about<T: 'static>(
+        &self,
+        node: NodeId,
+        question: impl FnOnce(&Process) -> T + 'static,
+    ) -> Option<T> {
+        if !self.again().catalog.is_active(node) {
+            return None;
+        }
+        let answer = async move |it: Process| Ok(it.is_recognised()?.then(|| question(&it)));
+        self.call(node, answer).await.ok().flatten()
     }
 
     fn decisions_of(&self, source: NodeId) -> DecisionCopy {
@@ -166,7 +180,9 @@ fn discard(process: &Process, source: NodeId) {
     let (world, position) = (&process.world, process.again().schema.position);
     let may_be_promoted = !world.reaches_log(process.id)
         || world.latest().metadata.ddl().has_committed_after(position, process.id);
-    if may_be_promoted || process.node().open_writes().any(|writes| writes.part.is_some()) {
+    if (may_be_promoted && world.has(Safeguard::PromotedReplicaIsKept))
+        || process.node().open_writes().any(|writes| writes.part.is_some())
+    {
         return;
     }
     world.event(format_args!("node {} discards the replicas of node {source}", process.id));
@@ -220,7 +236,10 @@ async fn finish(
 
 impl FailoverDriver for Process {
     async fn applied_position(&mut self) -> Result<DdlPosition, Error> {
-        Ok(self.again().schema.position)
+        Ok(match self.world.has(Safeguard::ShardMapIsCurrent) {
+            true => self.again().schema.position,
+            false => self.world.latest().metadata.ddl().last_settled(),
+        })
     }
 
     async fn has_any_committed(&mut self, change: TokenId) -> Result<bool, Error> {
@@ -248,10 +267,7 @@ impl FailoverDriver for Process {
         node: NodeId,
         failed: NodeId,
     ) -> Result<Option<DecisionCopy>, Error> {
-        if !self.again().catalog.is_active(node) {
-            return Ok(None);
-        }
-        Ok(self.call(node, async move |it| Ok(it.decisions_of(failed))).await.ok())
+        Ok(self.ask_about(node, move |it| it.decisions_of(failed)).await)
     }
 
     async fn replicas_on(
@@ -259,10 +275,7 @@ impl FailoverDriver for Process {
         node: NodeId,
         failed: NodeId,
     ) -> Result<Option<Vec<Replica>>, Error> {
-        if !self.again().catalog.is_active(node) {
-            return Ok(None);
-        }
-        Ok(self.call(node, async move |it| Ok(it.held_of(failed))).await.ok())
+        Ok(self.ask_about(node, move |it| it.held_of(failed)).await)
     }
 
     async fn finish_on(

@@ -7,7 +7,7 @@ use cluster::ddl_log::{
     DdlCommand, DdlEntry, DdlPosition, DdlStep, DdlTail, EntryKind, Settlement, TokenHolder,
 };
 use cluster::metadata::MetadataCommand;
-use cluster::recovery::Log;
+use cluster::recovery::{Log, Server};
 use cluster::{NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,7 @@ use crate::coordinator::Transaction;
 use crate::executor::Time;
 use crate::postgres::{Backend, Partition, Record, Row, Writes};
 use crate::process::{Error, Process, require};
+use crate::world::Safeguard;
 
 const WAIT_TIMEOUT: Time = 2000;
 const LOCK_TIMEOUT: Time = 300;
@@ -214,7 +215,8 @@ pub async fn catch_up(process: &Process) -> Result<(), Error> {
         let Some((at, accepted)) = ddl.after(position) else {
             if applied.is_active(node)
                 && ddl.applied(node) < position
-                && process.followers_have_all().await
+                && (!process.world.has(Safeguard::ReportedPositionIsConfirmed)
+                    || process.followers_have_all().await)
             {
                 process.ask_ddl_log(DdlCommand::NoteApplied { node, position }).await?;
             }
@@ -250,7 +252,7 @@ async fn settle(process: &Process, token: TokenId) -> Result<(), Error> {
 /// Commits this node's part of a change, or runs the change if it has none.
 async fn run(process: &Process, change: &Change) -> Result<(), Error> {
     process.step().await;
-    let prepared = process.prepared_changes().into_iter();
+    let prepared = process.prepared_changes()?.into_iter();
     for gid in prepared.filter(|gid| gid.token == Some(change.token)) {
         process.finish_here(gid, true).await?;
     }

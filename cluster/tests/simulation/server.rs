@@ -38,12 +38,6 @@ impl Process {
         self.world.executor.wait_until(FLUSH_TIMEOUT, || self.node().followers_have(written)).await
     }
 
-    /// The parts of schema changes that are prepared on this server.
-    pub fn prepared_changes(&self) -> Vec<Gid> {
-        let node = self.node();
-        node.disk.tables.prepared.keys().filter(|gid| gid.token.is_some()).cloned().collect()
-    }
-
     /// Whether a transaction that has not ended has written the decision row of `transaction`.
     pub fn is_row_locked(&self, transaction: TransactionName) -> bool {
         let node = self.node();
@@ -97,11 +91,16 @@ impl Server for Process {
     }
 
     fn is_recognised(&self) -> Result<bool, Error> {
-        Ok(self.node().memory.has_begun)
+        Ok(self.node().memory.has_begun || !self.world.has(Safeguard::OldCopyKnowsNothing))
     }
 
     fn is_forgotten(&self, incarnation: Incarnation) -> bool {
         incarnation.0 <= self.node().disk.forgotten
+    }
+
+    fn prepared_changes(&self) -> Result<Vec<Gid>, Error> {
+        let node = self.node();
+        Ok(node.disk.tables.prepared.keys().filter(|gid| gid.token.is_some()).cloned().collect())
     }
 
     fn log(&self, message: &str) {
@@ -122,7 +121,11 @@ impl Server for Process {
             next_xid: node.memory.last_xid + 1,
             is_running: node.memory.backends.contains_key(&of.xid),
         };
-        Ok(if node.memory.has_begun { local_outcome(of, state) } else { LocalOutcome::InProgress })
+        Ok(match node.memory.has_begun {
+            true => local_outcome(of, state),
+            false if node.is_old_copy() => LocalOutcome::Unknown,
+            false => LocalOutcome::InProgress,
+        })
     }
 
     async fn is_prepared(&mut self, of: TransactionName) -> Result<bool, Error> {

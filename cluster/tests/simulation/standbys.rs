@@ -127,7 +127,8 @@ fn promote(world: &Rc<World>, id: NodeId, has_inherited: bool) {
         replicas.tables.rows.keys().any(|partition| latest.schema.placement[*partition] == on)
     };
     for other in world.ids.iter().filter(|other| **other != id) {
-        let disk = &mut world.node(*other).disk;
+        let node = &mut *world.node(*other);
+        let disk = node.original.as_mut().unwrap_or(&mut node.disk);
         disk.replicas.retain(|source, it| *source != id || is_promoted(*other, it));
         disk.streams.remove(&id);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{LogVersion, MetadataCommand, ReplicaCommand, StandbyCommand};
-use cluster::recovery::{Log, fail_over, prepare_return, recover, roll_back_if_void};
+use cluster::recovery::{Log, fail_over, prepare_return, recover};
 use cluster::sharding::with_former_followers;
 use cluster::standby_sync::{Step, names_for};
 use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
@@ -59,11 +59,7 @@ async fn update_members(process: Process) -> Result<(), Error> {
 }
 
 async fn finish_prepared(mut process: Process) -> Result<(), Error> {
-    let mut rolled_back = Ok(());
-    for gid in process.prepared_changes() {
-        rolled_back = rolled_back.and(roll_back_if_void(&mut process, &gid).await);
-    }
-    recover(&mut process).await.and(rolled_back)
+    recover(&mut process).await.map(drop)
 }
 
 async fn renew_lease(process: Process) -> Result<(), Error> {

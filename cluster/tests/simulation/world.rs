@@ -45,10 +45,20 @@ pub enum Safeguard {
     StandbyInherits,
     /// A standby repeats a request for its promotion whose answer was lost.
     StandbyAsksAgain,
+    /// An old copy of a data directory promises no abort, and is not asked for its replicas.
+    OldCopyKnowsNothing,
+    /// The destination's commit decides a cutover, because the log does not have the rows.
+    CutoverLeavesIntent,
+    /// A replica stays while its node may have to run its promotion again.
+    PromotedReplicaIsKept,
+    /// The driver of a failover has applied all schema changes.
+    ShardMapIsCurrent,
+    /// A node reports only those schema changes as applied that its followers have.
+    ReportedPositionIsConfirmed,
 }
 
 impl Safeguard {
-    pub const ALL: [Safeguard; 10] = [
+    pub const ALL: [Safeguard; 15] = [
         Safeguard::LeaseExpiresFirst,
         Safeguard::ClientsEndFirst,
         Safeguard::SilenceAfterTermination,
@@ -59,7 +69,23 @@ impl Safeguard {
         Safeguard::OverruledRowsAreDeleted,
         Safeguard::StandbyInherits,
         Safeguard::StandbyAsksAgain,
+        Safeguard::OldCopyKnowsNothing,
+        Safeguard::CutoverLeavesIntent,
+        Safeguard::PromotedReplicaIsKept,
+        Safeguard::ShardMapIsCurrent,
+        Safeguard::ReportedPositionIsConfirmed,
     ];
+
+    fn needs_schema_changes(self) -> bool {
+        use Safeguard::*;
+        matches!(
+            self,
+            CutoverLeavesIntent
+                | PromotedReplicaIsKept
+                | ShardMapIsCurrent
+                | ReportedPositionIsConfirmed
+        )
+    }
 
     /// Where the search for a fault without this safeguard begins. Two are rare, and have a seed that has shown theirs.
     pub fn first_seed(self) -> u64 {
@@ -98,9 +124,16 @@ impl World {
         let schema = Rc::new(raft.entries[0].schema.clone());
         let node = |partition: usize| {
             let (id, incarnation) = (ids[partition], Incarnation(0));
-            let (disk, memory) = Default::default();
-            let mut node =
-                Node { id, incarnation, is_running: false, frozen_until: 0, disk, memory };
+            let (disk, original, memory) = Default::default();
+            let mut node = Node {
+                id,
+                incarnation,
+                is_running: false,
+                frozen_until: 0,
+                disk,
+                original,
+                memory,
+            };
             node.disk.tables.rows.entry(partition).or_default();
             node.disk.tables.schema = schema.clone();
             RefCell::new(node)
@@ -108,7 +141,8 @@ impl World {
         Rc::new(World {
             nodes: (0..ids.len()).map(node).collect(),
             replicas: executor.within(1..3) as u16,
-            has_schema_changes: executor.one_in(2) && left_out.is_none(),
+            has_schema_changes: left_out
+                .map_or(executor.one_in(2), Safeguard::needs_schema_changes),
             raft: RefCell::new(raft),
             faults: RefCell::default(),
             history: RefCell::default(),
@@ -177,10 +211,11 @@ impl World {
         from == to || !self.faults.borrow().is_cut(from, to, self.now())
     }
 
-    /// Whether two nodes are up and can call each other.
+    /// Whether two nodes are up and can exchange messages of the log and changes of replicas, as an old copy cannot.
     pub fn are_linked(&self, one: NodeId, other: NodeId) -> bool {
-        self.is_up(one)
-            && self.is_up(other)
+        let takes_part = |id| self.is_up(id) && !self.node(id).is_old_copy();
+        takes_part(one)
+            && takes_part(other)
             && self.can_send(one, other)
             && self.can_send(other, one)
     }

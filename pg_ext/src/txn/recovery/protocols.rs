@@ -9,7 +9,6 @@ use cluster::txn::{Answer, Gid, Incarnation};
 use pg::{Report, query};
 use pgrx::prelude::*;
 
-use super::local::prepared_here;
 use super::nodes::Sessions;
 use super::server::ThisServer;
 use crate::catalog::ActingAs;
@@ -20,16 +19,7 @@ pub fn recover(sessions: &mut Sessions) -> Result<Tally, Report> {
     if my_identity_if_any()?.is_none() {
         return Ok(Tally::default());
     }
-    let mut server = ThisServer::new(sessions)?;
-    let mut errors = Vec::new();
-    for (_, gid) in prepared_here("sd_")? {
-        let Err(report) = block_on(recovery::roll_back_if_void(&mut server, &gid)) else {
-            continue;
-        };
-        errors.push(format!("could not finish transaction \"{gid}\": {}", report.message));
-    }
-    let mut tally = block_on(recovery::recover(&mut server))?;
-    tally.errors.extend(errors);
+    let tally = block_on(recovery::recover(&mut ThisServer::new(sessions)?))?;
     tally.in_doubt.as_deref().map_or(Ok(()), write_notes)?;
     Ok(tally)
 }

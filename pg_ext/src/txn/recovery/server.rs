@@ -97,6 +97,10 @@ impl Server for ThisServer<'_> {
         incarnation::is_forgotten(incarnation).unwrap_or(false)
     }
 
+    fn prepared_changes(&self) -> Result<Vec<Gid>, Report> {
+        Ok(local::prepared_here("sd_")?.into_iter().map(|(_, gid)| gid).collect())
+    }
+
     fn log(&self, message: &str) {
         log!("shardman: {message}");
     }
