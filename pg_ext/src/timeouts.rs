@@ -47,6 +47,7 @@ pub const DEADLOCK_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may take to answer a status query, such as the deadlock detector's.
 pub const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for opening a connection for status queries, which on a busy node takes longer than an answer.
+/// A node that is down gets only [`STATUS_QUERY_TIMEOUT`].
 pub const STATUS_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long status queries skip a node that did not answer, so that deadlocks among the others are not delayed.
 pub const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use pg::Report;
-use pgrx::prelude::*;
+use pg::query::{Access, Query};
 use serde::de::DeserializeOwned;
 
 use super::autonomous::AutonomousConnection;
@@ -95,8 +95,10 @@ impl Observers {
             }
         }
         let deadline = Instant::now() + timeout;
-        let own = Reply(vec![vec![Spi::get_one::<String>(question)?]]);
-        all.answers.push((identity.node_id, own));
+        // With a transaction id the commit would wait for followers, which may be what the caller is looking for.
+        let own =
+            Query::Uncached(question).run(Access::Transaction, &[], |rows| Ok(rows.text()))?;
+        all.answers.push((identity.node_id, Reply(own)));
         for (member, ticket) in asked {
             match self.session(member).and_then(|it| it.receive(ticket, question, Some(deadline))) {
                 Ok(rows) => all.answers.push((member.id, Reply(rows))),
@@ -113,6 +115,9 @@ impl Observers {
     fn session(&mut self, member: &Member) -> Result<&mut AutonomousConnection, Report> {
         self.sessions.get(member, |member| match self.skips_down {
             true => AutonomousConnection::to_active_member(member, STATUS_CONNECT_TIMEOUT),
+            false if member.is_down => {
+                AutonomousConnection::to_member(member, STATUS_QUERY_TIMEOUT)
+            }
             false => AutonomousConnection::to_member(member, STATUS_CONNECT_TIMEOUT),
         })
     }

@@ -212,3 +212,26 @@ fn a_domains_default_is_compared_by_its_value() -> anyhow::Result<()> {
     )?;
     regress::schemas_are_equal(&[cluster.superuser(1)?, cluster.superuser(2)?])
 }
+
+/// The commit of a transaction with an id waits for followers, and cannot be canceled while a majority is lost.
+#[test]
+fn monitoring_assigns_no_transaction_id() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE t (id int PRIMARY KEY, u int UNIQUE) WITH (distributed_by = 'id', num_parts = 2, replicas = 1);
+         CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)",
+    )?;
+    let admin = cluster.superuser(1)?;
+    let sources = admin.rows(
+        "SELECT oid::regclass::text FROM pg_class WHERE relnamespace = 'shardman'::regnamespace AND relkind = 'v'
+         UNION ALL VALUES ('shardman.health()'), ('shardman.leftovers()')",
+    )?;
+    anyhow::ensure!(sources.len() > 2, "no view was found");
+    for source in sources.into_iter().flatten().flatten() {
+        admin.run(&format!("BEGIN; SELECT * FROM {source}"))?;
+        let has_none = admin.value("SELECT pg_current_xact_id_if_assigned() IS NULL")?;
+        anyhow::ensure!(has_none == "t", "{source} has assigned one");
+        admin.run("COMMIT")?;
+    }
+    Ok(())
+}
