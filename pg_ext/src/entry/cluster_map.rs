@@ -270,7 +270,7 @@ impl ClusterMap for Catalogs {
     }
 
     fn leave_to_recovery(&self, deadline: Instant) -> bool {
-        let sooner = match replicas::are_received() && serving::all_have(LogVersion(3)) {
+        let sooner = match serving::may_any_fail_over() && serving::all_have(LogVersion(3)) {
             true => SECOND_PHASE_TIMEOUT - LOST_NODE_COMMIT_TIMEOUT,
             false => Duration::ZERO,
         };

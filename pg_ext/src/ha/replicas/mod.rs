@@ -53,7 +53,7 @@ pub use leases::{LEASES, watch_lease};
 pub use local::{adopt, complete, drop_all, note_change};
 pub use moved::{begin_after_move, does_not_follow};
 pub use prepared::check_prepare;
-pub use progress::{PROGRESS, are_received};
+pub use progress::PROGRESS;
 pub use publisher::{
     add, create_stream_slot, decisions, hold, lagging_replica_nodes, name_of, publish,
     replica_node_of, replica_nodes_of, streams, wait_for_replica_nodes,

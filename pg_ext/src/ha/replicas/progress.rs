@@ -39,11 +39,6 @@ pub fn of(source: NodeId) -> Option<&'static Progress> {
     PROGRESS.all().iter().find(|it| it.source.load(Ordering::Acquire) == source.0)
 }
 
-/// Whether a worker has received from any node since the server started. Raises no error.
-pub fn are_received() -> bool {
-    PROGRESS.all().iter().any(|it| it.source.load(Ordering::Acquire) != 0)
-}
-
 /// Finds or claims the entry of `source` for its worker; `None` if all entries are taken.
 pub fn begin(source: NodeId) -> Option<&'static Progress> {
     let take = |it: &&Progress| {

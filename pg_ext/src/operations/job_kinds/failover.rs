@@ -43,7 +43,10 @@ impl Kind for ReplaceNode {
         }) {
             Ok(Progress::Over(left_out)) => return Ok(Next::Finished(left_out)),
             Ok(Progress::Waiting(reason)) => (reason, FAILOVER_POLL_INTERVAL),
-            Err(report) if jobs::is_transient(&report) => return Err(report),
+            // Clients wait, so the pause does not grow as that of other jobs does.
+            Err(report) if jobs::is_transient(&report) => {
+                (errors::line(&report), FAILOVER_POLL_INTERVAL)
+            }
             Err(report) => (errors::line(&report), FAILOVER_RETRY_INTERVAL),
         };
         if driving.job().message != message {

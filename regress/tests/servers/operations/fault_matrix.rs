@@ -1,6 +1,9 @@
 //! Each fault at each step of a distributed commit and of a failover.
 
+use std::time::Instant;
+
 use anyhow::ensure;
+use cluster::txn::SECOND_PHASE_TIMEOUT;
 use regress::{Failpoint, Session, TestCluster, eventually, is_refusal, keys_on_node};
 
 use super::bank::{BOUND, add_standby};
@@ -113,6 +116,29 @@ fn the_standby_of_a_replica_node_is_not_promoted_in_the_middle_of_a_failover() -
 #[test]
 fn a_coordinator_that_freezes_before_its_decision_commits_nothing() -> anyhow::Result<()> {
     commit_with_fault("commit-prepared", 3, FREEZE)
+}
+
+#[test]
+fn a_commit_gives_up_a_lost_participant_early_on_a_node_without_replicas() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let client = cluster.session(1)?;
+    client.run("CREATE TABLE t (id int) WITH (distributed_by = 'id', num_parts = 3)")?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    client.run("BEGIN; INSERT INTO t SELECT generate_series(1, 30)")?;
+    let failpoint = Failpoint::arm(&cluster, "commit-decided")?;
+    let commit = std::thread::spawn(move || client.run("COMMIT"));
+    let backend = failpoint.reached()?;
+    // The failover is due and does not end, so only the timeout ends the wait.
+    cluster.on_node("kill", 3)?;
+    standby.kill()?;
+    let begun = Instant::now();
+    drop(backend);
+    commit.join().expect("no panic")?;
+    ensure!(
+        begun.elapsed() < SECOND_PHASE_TIMEOUT,
+        "the commit has kept its locks for the full timeout"
+    );
+    Ok(())
 }
 
 #[test]
