@@ -222,7 +222,7 @@ pub const NODE_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub const SWITCHOVER_REPLICA_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting to a node's new address, and for the answer.
 pub const ADDRESS_CHANGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long `accept_node()` waits for the node to be marked down, receive the log and catch up.
+/// How long `accept_node()` waits for the promotion of replicas, and then for the node to receive the log and catch up.
 pub const ACCEPT_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `accept_node()` waits in one request for new entries of the metadata log.
 pub const ACCEPT_NODE_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);

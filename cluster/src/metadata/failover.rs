@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{LogVersion, Metadata, NodeState, Refusal};
 use crate::NodeId;
 use crate::ddl_log::{DdlCommand, EntryKind};
-use crate::jobs::{Job, JobId, JobKind};
+use crate::jobs::{Job, JobId, JobKind, JobStatus};
 use crate::txn::{Incarnation, TransactionName};
 
 /// The fate of all distributed transactions that a failed node has coordinated.
@@ -96,6 +96,26 @@ impl Metadata {
     pub fn forced_removal(&self, id: NodeId) -> Option<JobId> {
         let removes_it = |job: &&Job| job.kind == JobKind::RemoveNode { node: id, force: true };
         self.running_jobs().find(removes_it).map(|job| job.id)
+    }
+
+    /// The key of the job that fails the node over, which makes one job of what all nodes submit.
+    pub fn failover_key(&self, id: NodeId) -> String {
+        let key = format!("replace node {id} in epoch {}", self.epoch());
+        // A removal waits for the failover, also if an earlier one was canceled.
+        match self.forced_removal(id) {
+            Some(removal) => format!("{key} for job {removal}"),
+            None => key,
+        }
+    }
+
+    /// Whether replicas are to be promoted before a restored server takes the node's place. They have commits that it may
+    /// lack, and would be rebuilt from it. An operator gives them up by canceling the failover.
+    pub fn promotes_before_restore(&self, id: NodeId) -> bool {
+        let key = self.failover_key(id);
+        let is_canceled = |job: &Job| job.key == key && job.status == JobStatus::Canceled;
+        // With a standby in sync no replica is promoted, and the restored server may be that standby.
+        let is_due = !self.in_sync_replica_nodes(id).is_empty() && !self.has_standby_in_sync(id);
+        self.is_failing_over(id) || (is_due && !self.jobs().all().any(is_canceled))
     }
 
     /// The nodes that are being removed without force. Their replicas are built on other nodes first.
@@ -249,6 +269,26 @@ mod tests {
         let intent = DdlCommand::Append(DdlEntry::new(token, EntryKind::Intent, 0, Vec::new()));
         let refusal = Outcome::Refused(DdlRefusal::TokenRevoked.into());
         assert_eq!(metadata.apply(MetadataCommand::Ddl(intent)), refusal);
+    }
+
+    #[test]
+    fn a_restored_server_waits_for_a_failover_until_that_has_ended_or_is_canceled() {
+        assert!(cluster().promotes_before_restore(FAILED));
+        assert!(!cluster().promotes_before_restore(TARGET));
+        let mut ended = failing_over();
+        assert!(ended.promotes_before_restore(FAILED));
+        ended.apply(about_failed(ReplicaCommand::EndTakeover));
+        assert!(!ended.promotes_before_restore(FAILED));
+
+        let mut canceled = cluster();
+        canceled.apply(MetadataCommand::MarkDown { node: FAILED });
+        let (key, kind) = (canceled.failover_key(FAILED), JobKind::ReplaceNode { node: FAILED });
+        let submit = JobCommand::Submit { key, kind, owner: String::new(), home: TARGET, at: 0 };
+        canceled.apply(MetadataCommand::Job(submit));
+        assert!(canceled.promotes_before_restore(FAILED));
+        let job = canceled.jobs().all().next().expect("submitted").id;
+        canceled.apply(MetadataCommand::Job(JobCommand::Cancel { job, at: 1 }));
+        assert!(!canceled.promotes_before_restore(FAILED));
     }
 
     #[test]

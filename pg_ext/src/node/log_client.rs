@@ -21,7 +21,7 @@ use crate::timeouts::{CATALOG_APPLY_TIMEOUT, METADATA_REQUEST_TIMEOUT};
 
 /// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
-const OLD_COPY: &str = "If a standby of this node or a newer data directory is left, start that one at the node's address. Otherwise shardman.accept_node() on another node has this server take the node's place, without what was committed since the copy was made.";
+const OLD_COPY: &str = "If a standby of this node or a newer data directory is left, start that one at the node's address. Otherwise shardman.accept_node() on another node has this server take the node's place. Partitions with a replica in sync fail over first; the others lose what was committed since the copy was made.";
 const COPY: &str = "The node itself goes on. Stop this server, or look at its rows in schema shardman_data after shardman.leave_cluster(), which has the copy forget the cluster and changes nothing there.";
 
 struct Connection {

@@ -39,11 +39,14 @@ pub fn origin() -> io::Result<String> {
     Ok(format!("timeline {}\n{}", timeline(), label.unwrap_or_default()))
 }
 
-/// Where the server's WAL has left each timeline that it was on.
+/// Where the server's WAL has left each timeline that it was on since this data directory last took part.
 pub fn timelines_left() -> io::Result<Vec<WalPosition>> {
     let history = data_directory().join(format!("pg_wal/{:08X}.history", timeline()));
     let history = read_if_present(history)?.unwrap_or_default();
-    Ok(history.lines().filter_map(parse_history_line).collect())
+    let noted = read_if_present(folder().join(FILE))?.unwrap_or_default();
+    let since = noted.lines().next().and_then(|it| it.strip_prefix("timeline ")?.parse().ok());
+    let left = history.lines().filter_map(parse_history_line);
+    Ok(left.filter(|it| it.timeline >= since.unwrap_or(0)).collect())
 }
 
 /// A line of PostgreSQL's history files: a timeline, where it was left, and why.

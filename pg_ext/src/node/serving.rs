@@ -499,10 +499,10 @@ pub fn check_membership() -> Result<(), Report> {
     Err(report)
 }
 
-/// Has a client wait, with a timeout, until the other nodes have recognised this server; an error if they do not.
+/// Has a client or a node session wait, with a timeout, until the other nodes have recognised this server, or fail.
 /// Before that it may be a copy, which has the addresses and the credential of the original's cluster.
 pub fn wait_until_confirmed() -> Result<(), Report> {
-    if is_confirmed() || !has_client() {
+    if is_confirmed() || !(has_client() || is_node_session()) {
         return Ok(());
     }
     wait_until_served().or_else(|refusal| if is_confirmed() { Ok(()) } else { Err(refusal) })

@@ -135,10 +135,16 @@ impl Reconciler {
         let known = self.known.iter().filter(|(node, _)| !leaving.contains(node));
         let known: Vec<_> = known.map(|(node, (_, held))| (*node, &held[..])).collect();
         let (all, active) = (partitions(wanted, &known)?, staying_nodes(metadata)?);
-        let missing = missing(&all, &active, metadata.zones()).into_iter();
-        let missing = missing.map(|it| Ok((it, part_name(it.group, it.partition)?)));
+        let mut named = Vec::new();
+        for place in missing(&all, &active, metadata.zones()) {
+            match part_name(place.group, place.partition) {
+                // The table was dropped or redistributed after the shard map was read.
+                Err(report) if report.code == PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE => {}
+                name => named.push((place, name?)),
+            }
+        }
         Ok(Due {
-            missing: missing.collect::<Result<_, Report>>()?,
+            missing: named,
             surplus: surplus(&all, &active, metadata.zones(), |source, node| {
                 metadata.in_sync_replica_nodes(source).contains(&node)
             }),
@@ -259,12 +265,7 @@ fn submit_failovers(metadata: &Metadata, me: NodeId) -> Result<bool, Report> {
         matches!(job.kind, JobKind::ReplaceNode { .. }) && job.status == JobStatus::Waiting
     });
     for node in metadata.nodes().filter(|node| metadata.needs_failover(node.id)) {
-        let node = node.id;
-        let mut key = format!("replace node {node} in epoch {}", metadata.epoch());
-        // A removal waits for the failover, also if an earlier one was canceled.
-        if let Some(removal) = metadata.forced_removal(node) {
-            key.push_str(&format!(" for job {removal}"));
-        }
+        let (node, key) = (node.id, metadata.failover_key(node.id));
         let is_known = metadata.jobs().all().any(|job| {
             job.kind == JobKind::ReplaceNode { node } && (job.key == key || !job.status.is_over())
         });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
 use std::time::Instant;
 
-use cluster::metadata::{MetadataCommand, NodeRecord, NodeState};
+use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState};
 use cluster::{LogIndex, NodeId};
 use pg::Report;
 use pgrx::prelude::*;
@@ -44,6 +44,7 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
 }
 
 /// Accepts the restored server at a node's address as that node, whatever it lacks, and waits until it serves.
+/// Partitions with a replica in sync fail over first.
 pub fn accept_copy(node: NodeId) -> Result<(), Report> {
     // A restored server may have an outdated credential.
     let has_its_place = match registry()?.member(node) {
@@ -51,22 +52,46 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
         None => false,
     };
     if !has_its_place {
+        await_promotion_of_replicas(node)?;
         log_client::ask(&Request::AcceptCopy { node })?;
     }
-    let (begun, mut seen) = (Instant::now(), LogIndex(0));
-    while begun.elapsed() < ACCEPT_NODE_TIMEOUT {
-        let (index, metadata) = log_client::ask_log(seen, ACCEPT_NODE_LOG_WAIT_TIMEOUT)?;
-        let is_active = |node: &NodeRecord| node.state == NodeState::Active;
-        if !metadata.has_end_of(node) && metadata.node(node).is_some_and(is_active) {
-            return Ok(());
-        }
-        seen = index;
+    let is_active = |node: &NodeRecord| node.state == NodeState::Active;
+    if await_log(|it| !it.has_end_of(node) && it.node(node).is_some_and(is_active))? {
+        return Ok(());
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         format!("node {node} was accepted and does not serve yet"),
     )
     .hint("shardman.nodes shows its state; shardman.ddl_failure and the log of its server show what it waits for."))
+}
+
+fn await_promotion_of_replicas(node: NodeId) -> Result<(), Report> {
+    if log_client::confirmed_metadata()?.promotes_before_restore(node) {
+        notice!("waiting until the replicas of node {node} are promoted");
+    }
+    if await_log(|it| !it.promotes_before_restore(node))? {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("the replicas of node {node} have not been promoted yet"),
+    )
+    .detail("They are in sync, and may have commits that the restored server lacks.")
+    .hint("The failover begins when the node is marked down, which needs shardman.node_timeout above zero. shardman.cmd_log shows what it waits for; shardman.cancel_cmd() of that job gives those commits up."))
+}
+
+/// Waits until the metadata log meets a condition, and returns false after the timeout of `accept_node()`.
+fn await_log(condition: impl Fn(&Metadata) -> bool) -> Result<bool, Report> {
+    let (begun, mut seen) = (Instant::now(), LogIndex(0));
+    while begun.elapsed() < ACCEPT_NODE_TIMEOUT {
+        let (index, metadata) = log_client::ask_log(seen, ACCEPT_NODE_LOG_WAIT_TIMEOUT)?;
+        if condition(&metadata) {
+            return Ok(true);
+        }
+        seen = index;
+    }
+    Ok(false)
 }
 
 /// Refuses an address where something else answers than a server of that node, and options that its running server does not meet.

@@ -29,7 +29,7 @@ pub fn check_schema(newcomer: &mut AutonomousConnection, node: NodeId) -> Result
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("node {node} has missed a schema change since it began to join"),
     )
-    .detail(format!("The nodes differ in {name}.")))
+    .detail(format!("The nodes differ in {name}. A move or a failover changes the schema, too.")))
 }
 
 /// Adds a hint on how to start over to the error of a resumed join.

@@ -29,6 +29,7 @@ mod ranged_replicas;
 mod removed_coordinators;
 mod replayed_promotions;
 mod replicas;
+mod restored_nodes;
 mod schedule;
 mod server;
 mod standbys;

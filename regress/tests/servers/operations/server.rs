@@ -83,6 +83,11 @@ impl Server {
         Self::copy_of(cluster, node, place, &[])
     }
 
+    /// The same of any server.
+    pub fn backup_at(cluster: &TestCluster, connstr: &str, place: u16) -> anyhow::Result<Self> {
+        Self::copy_at(connstr, cluster.port(place), &[])
+    }
+
     /// The same as a streaming standby.
     pub fn standby_of(cluster: &TestCluster, node: u16, place: u16) -> anyhow::Result<Self> {
         Self::copy_of(cluster, node, place, &["--write-recovery-conf"])

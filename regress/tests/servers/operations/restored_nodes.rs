@@ -1,0 +1,82 @@
+//! A server that was restored from a backup takes the place of a node with replicas.
+
+use anyhow::ensure;
+use regress::{Failpoint, Session, TestCluster, eventually, keys_on_node};
+
+use super::bank::BOUND;
+use super::fault_matrix::all_is_well;
+use super::promotion::{T, cluster_of, ensure_changed};
+use super::server::Server;
+
+const ACCEPT: &str = "SELECT shardman.accept_node(3)";
+
+/// Takes a backup of node 3, changes one of its rows, and kills it. Returns the backup and the row's key.
+fn lose_after_backup(cluster: &TestCluster, one: &Session) -> anyhow::Result<(Server, i64)> {
+    let (backup, key) = (Server::backup_of(cluster, 3, 3)?, keys_on_node(cluster, T, 3)?[0]);
+    one.run(&format!("UPDATE {T} SET v = 1 WHERE id = {key}"))?;
+    cluster.on_node("kill", 3)?;
+    Ok((backup, key))
+}
+
+/// Starts a restored server, and returns what it says of the commits that it may lack.
+fn start_fenced(backup: &Server) -> anyhow::Result<String> {
+    backup.start()?;
+    eventually("the restored server is fenced", BOUND, || {
+        let reason = "SELECT coalesce(reason, '') FROM shardman.local_raft_status()";
+        Ok(Some(backup.superuser()?.value(reason)?).filter(|it| it.contains("is not known")))
+    })
+}
+
+#[test]
+fn replicas_are_promoted_before_a_restored_server_is_accepted() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let failpoint = Failpoint::arm(&cluster, "failover-fenced")?;
+    let (backup, key) = lose_after_backup(&cluster, &one)?;
+    let driver = failpoint.reached()?;
+    start_fenced(&backup)?;
+    let admin = cluster.superuser(2)?;
+    admin.run("SET statement_timeout = '5s'")?;
+    let impatient = admin.failure(ACCEPT);
+    drop(driver);
+    ensure!(impatient?.code().code() == "57014");
+    cluster.superuser(2)?.run(ACCEPT)?;
+    all_is_well(&cluster)?;
+    ensure_changed(&one, T, &[key])
+}
+
+#[test]
+fn an_old_backup_takes_no_part_in_a_schema_change() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    // The node is not marked down, so the change is sent to its address.
+    for node in [1, 2] {
+        cluster.superuser(node)?.run("ALTER SYSTEM SET shardman.node_timeout = 0")?;
+        cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
+    }
+    let (backup, key) = lose_after_backup(&cluster, &one)?;
+    start_fenced(&backup)?;
+    let refusal = one.failure(&format!("ALTER TABLE {T} ADD CHECK (v = 0)"))?;
+    ensure!(["40001", "55000"].contains(&refusal.code().code()), "{refusal:?}");
+    backup.stop()?;
+    cluster.on_node("start", 3)?;
+    all_is_well(&cluster)?;
+    ensure_changed(&one, T, &[key])
+}
+
+#[test]
+fn a_backup_reports_no_position_of_an_earlier_restore() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let first = Server::standby_of(&cluster, 3, 4)?;
+    first.start()?;
+    cluster.on_node("kill", 3)?;
+    first.promote()?;
+    let admin = cluster.superuser(1)?;
+    admin.run(&format!("SELECT shardman.set_node_address(3, '{}')", first.superuser_connstr()))?;
+    admin.run(ACCEPT)?;
+
+    let second = Server::backup_at(&cluster, &first.superuser_connstr(), 5)?;
+    first.kill()?;
+    admin.run(&format!("SELECT shardman.set_node_address(3, '{}')", second.superuser_connstr()))?;
+    let reason = start_fenced(&second)?;
+    ensure!(!reason.contains("timeline 1"), "{reason}");
+    Ok(())
+}
