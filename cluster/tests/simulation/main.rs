@@ -106,8 +106,12 @@ fn the_same_seed_gives_the_same_run() {
 fn each_safeguard_is_needed() {
     for safeguard in Safeguard::ALL {
         let mut seeds = (safeguard.first_seed()..).take(10 * SEEDS as usize);
-        let found = seeds.find_map(|seed| run(seed, None, Some(safeguard)).err());
+        let found = seeds.find_map(|seed| Some((seed, run(seed, None, Some(safeguard)).err()?)));
         println!("without {safeguard:?}: {found:?}");
-        assert!(found.is_some(), "nothing goes wrong without {safeguard:?}");
+        let Some((seed, _)) = found else { panic!("nothing goes wrong without {safeguard:?}") };
+        // The same run shows whether the product's code still has the safeguard, which few other seeds would.
+        let world = World::new(seed, None, Some(safeguard));
+        world.left_out.set(None);
+        assert_eq!(world.run().err(), None, "seed {seed} with {safeguard:?}");
     }
 }

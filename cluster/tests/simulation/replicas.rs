@@ -236,10 +236,7 @@ async fn finish(
 
 impl FailoverDriver for Process {
     async fn applied_position(&mut self) -> Result<DdlPosition, Error> {
-        Ok(match self.world.has(Safeguard::ShardMapIsCurrent) {
-            true => self.again().schema.position,
-            false => self.world.latest().metadata.ddl().last_settled(),
-        })
+        Ok(self.again().schema.position)
     }
 
     async fn has_any_committed(&mut self, change: TokenId) -> Result<bool, Error> {

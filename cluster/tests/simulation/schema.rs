@@ -174,6 +174,7 @@ impl Process {
     /// Takes the locks of this node's part of a change, and returns what the part writes. A promotion ends the
     /// transactions that block it.
     pub async fn begin_part(&self, change: &Change) -> Result<Writes, Error> {
+        require(self.is_recognised()?, "the server is not recognised")?;
         let locks_table = change.locks_table_on(self.id);
         let is_promotion = change.transfers.iter().any(|it| it.replica_nodes.is_none());
         let is_free = || {

@@ -1,6 +1,6 @@
 //! The cluster of one run.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,20 +45,18 @@ pub enum Safeguard {
     StandbyInherits,
     /// A standby repeats a request for its promotion whose answer was lost.
     StandbyAsksAgain,
-    /// An old copy of a data directory promises no abort, and is not asked for its replicas.
+    /// An old copy of a data directory promises no abort, lists no replicas and takes no part in a schema change.
     OldCopyKnowsNothing,
     /// The destination's commit decides a cutover, because the log does not have the rows.
     CutoverLeavesIntent,
     /// A replica stays while its node may have to run its promotion again.
     PromotedReplicaIsKept,
-    /// The driver of a failover has applied all schema changes.
-    ShardMapIsCurrent,
     /// A node reports only those schema changes as applied that its followers have.
     ReportedPositionIsConfirmed,
 }
 
 impl Safeguard {
-    pub const ALL: [Safeguard; 15] = [
+    pub const ALL: [Safeguard; 14] = [
         Safeguard::LeaseExpiresFirst,
         Safeguard::ClientsEndFirst,
         Safeguard::SilenceAfterTermination,
@@ -72,7 +70,6 @@ impl Safeguard {
         Safeguard::OldCopyKnowsNothing,
         Safeguard::CutoverLeavesIntent,
         Safeguard::PromotedReplicaIsKept,
-        Safeguard::ShardMapIsCurrent,
         Safeguard::ReportedPositionIsConfirmed,
     ];
 
@@ -80,18 +77,20 @@ impl Safeguard {
         use Safeguard::*;
         matches!(
             self,
-            CutoverLeavesIntent
+            OldCopyKnowsNothing
+                | CutoverLeavesIntent
                 | PromotedReplicaIsKept
-                | ShardMapIsCurrent
                 | ReportedPositionIsConfirmed
         )
     }
 
-    /// Where the search for a fault without this safeguard begins. Two are rare, and have a seed that has shown theirs.
+    /// Where the search for a fault without this safeguard begins. The rare ones have a seed that has shown theirs.
     pub fn first_seed(self) -> u64 {
         match self {
-            Safeguard::RecoveryWaitsForFollowers => 2959,
-            Safeguard::PromiseBinds => 15_415,
+            Safeguard::RecoveryWaitsForFollowers => 4046,
+            Safeguard::PromiseBinds => 44_520,
+            Safeguard::OldCopyKnowsNothing => 61_474,
+            Safeguard::ReportedPositionIsConfirmed => 4188,
             _ => 0,
         }
     }
@@ -111,7 +110,7 @@ pub struct World {
     pub history: RefCell<History>,
     /// What has happened, if that is recorded.
     pub events: RefCell<Option<Vec<String>>>,
-    left_out: Option<Safeguard>,
+    pub left_out: Cell<Option<Safeguard>>,
 }
 
 impl World {
@@ -149,7 +148,7 @@ impl World {
             events: RefCell::default(),
             executor,
             ids,
-            left_out,
+            left_out: Cell::new(left_out),
         })
     }
 
@@ -221,7 +220,7 @@ impl World {
     }
 
     pub fn has(&self, safeguard: Safeguard) -> bool {
-        self.left_out != Some(safeguard)
+        self.left_out.get() != Some(safeguard)
     }
 
     pub fn event(&self, text: impl Display) {
