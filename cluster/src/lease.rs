@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::metadata::LogVersion;
 
 /// Fewer voters have no majority without each of them: a lease would stop them all when one is lost.
-const LEAST_VOTERS: usize = 3;
+pub const LEAST_VOTERS: usize = 3;
 
 /// The settings from which the times of leases and failovers derive.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +78,17 @@ impl Leases {
             // The last lease may be one from before the member had followers.
             && silence.since_granted.max(silence.with_followers) > long
     }
+
+    /// Whether the leader marks a member down that it still hears, but that has not asked for a lease for `since_asked`.
+    /// Connections fail in one direction then, so the member neither serves nor is silent. Members of release 0.2.0 do
+    /// not ask while their own settings switch leases off.
+    pub fn is_cut_off(self, since_asked: Duration, voters: usize, version: LogVersion) -> bool {
+        let Some(longest) = self.length(voters, false) else { return false };
+        !self.node_timeout.is_zero()
+            && voters >= LEAST_VOTERS
+            && version >= LogVersion(3)
+            && since_asked > self.node_timeout.max(longest)
+    }
 }
 
 /// A lease that is over well before its node is marked down after `timeout`.
@@ -112,6 +123,19 @@ mod tests {
         let set = |setting| Leases { setting: Some(setting), ..DEFAULT };
         assert_eq!(set(millis(2000)).length(1, false), Some(millis(2000)));
         assert_eq!(set(Duration::ZERO).length(3, false), None);
+    }
+
+    #[test]
+    fn a_node_that_asks_for_no_lease_is_cut_off_when_its_last_one_is_over() {
+        let is_cut_off = |leases: Leases, time, voters, version| {
+            leases.is_cut_off(millis(time), voters, LogVersion(version))
+        };
+        assert!(is_cut_off(DEFAULT, 10_001, 3, 3) && !is_cut_off(DEFAULT, 10_000, 3, 3));
+        assert!(!is_cut_off(DEFAULT, 60_000, 2, 3) && !is_cut_off(DEFAULT, 60_000, 3, 2));
+        let set = |setting| Leases { setting: Some(millis(setting)), ..DEFAULT };
+        assert!(is_cut_off(set(20_000), 20_001, 3, 3) && !is_cut_off(set(20_000), 20_000, 3, 3));
+        assert!(!is_cut_off(set(0), 60_000, 3, 3));
+        assert!(!is_cut_off(Leases { node_timeout: Duration::ZERO, ..set(2000) }, 60_000, 3, 3));
     }
 
     #[test]

@@ -61,6 +61,12 @@ impl Member {
             && self.metrics().state.is_follower()
     }
 
+    /// Whether this node is a learner that no leader has reached for as long as a call may take. It must not renew its
+    /// lease by calls of its own then, or it would stay active although nobody can connect to it.
+    pub(super) fn is_unreached_learner(&self) -> bool {
+        self.election_postponed().elapsed() > self.timing.call && self.metrics().state.is_learner()
+    }
+
     /// Whether this node would vote for a candidate whose log ends at `last`. Nothing is promised or stored.
     pub(super) fn grants_pre_vote(&self, last: Option<LogId>) -> bool {
         self.election_postponed().elapsed() > self.timing.leader_lease

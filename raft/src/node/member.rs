@@ -1,11 +1,12 @@
 //! A running member: openraft, its store and its peers.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use cluster::Identity;
 use cluster::metadata::{Decided, NodeRecord};
+use cluster::{Identity, NodeId};
 use openraft::SnapshotPolicy;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::forwarding::{ASKING_CALLS, Forwarding, PROPOSING_CALLS};
 use super::introduction::Newcomer;
 use super::leader::ReadIndex;
+use super::reachable::Calls;
 use super::service::{Server, Surroundings};
 use crate::error::RaftError;
 use crate::local::{DdlView, Request, Response, RowLogsView};
@@ -44,8 +46,8 @@ pub(crate) struct Member {
     pub(super) appending: tokio::sync::RwLock<()>,
     /// The last term in which this node stands for election as the leader's successor.
     pub(super) successor_in: Arc<AtomicU64>,
-    /// When a peer's message last reached this node.
-    pub(super) called: Mutex<std::time::Instant>,
+    /// When each peer has last called this node.
+    pub(super) calls: Mutex<HashMap<NodeId, Calls>>,
     /// When this node last heard a leader, led, gave its vote or stood for election.
     pub(super) election_postponed: Mutex<std::time::Instant>,
     pub(super) proposals: Arc<Forwarding>,
@@ -102,7 +104,7 @@ impl Member {
             read_index: ReadIndex::default(),
             appending: tokio::sync::RwLock::new(()),
             successor_in,
-            called: Mutex::new(std::time::Instant::now()),
+            calls: Mutex::default(),
             election_postponed: Mutex::new(std::time::Instant::now()),
             proposals,
             questions,

@@ -1,4 +1,4 @@
-//! A leader that can call its peers but cannot be called gives up the leadership.
+//! A leader that can call its peers, but that no majority can call, gives up the leadership.
 //!
 //! Raft notices only a leader that has stopped sending. This thread sends by connections of its own,
 //! but receives through the server's backends, which may all be blocked: behind a lock on a
@@ -22,6 +22,14 @@ const TICK: Duration = Duration::from_millis(250);
 /// How long a leader may go without being called where nodes ask for no leases.
 const QUIET_WITHOUT_LEASES: Duration = Duration::from_secs(3);
 
+/// When a peer has last called this node.
+#[derive(Clone, Copy)]
+pub(super) struct Calls {
+    any: Instant,
+    /// The last call with requests for the leader, such as one for a lease.
+    with_requests: Option<Instant>,
+}
+
 /// Hands the leadership over whenever this node leads and its peers cannot reach it.
 pub(super) async fn stay_reachable(member: Arc<Member>, announcer: Arc<Announcer>) {
     let mut leads_since = None;
@@ -32,7 +40,7 @@ pub(super) async fn stay_reachable(member: Arc<Member>, announcer: Arc<Announcer
             continue;
         }
         let since = *leads_since.get_or_insert_with(Instant::now);
-        if member.last_called().max(since).elapsed() < member.longest_quiet() {
+        if since.elapsed() < member.longest_quiet() || member.is_called_by_majority() {
             continue;
         }
         let Some(successor) = member.voter_that_cannot_call().await else { continue };
@@ -51,12 +59,35 @@ pub(super) async fn stay_reachable(member: Arc<Member>, announcer: Arc<Announcer
 
 impl Member {
     /// Records that a peer's message has reached this node.
-    pub(super) fn record_call(&self) {
-        *self.called.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    pub(super) fn record_call(&self, from: NodeId, ask: &Ask) {
+        let (now, mut calls) =
+            (Instant::now(), self.calls.lock().unwrap_or_else(PoisonError::into_inner));
+        let earlier = calls.get(&from).and_then(|it| it.with_requests);
+        let with_requests = matches!(ask, Ask::Forward { .. }).then_some(now).or(earlier);
+        calls.insert(from, Calls { any: now, with_requests });
     }
 
-    fn last_called(&self) -> Instant {
-        *self.called.lock().unwrap_or_else(PoisonError::into_inner)
+    /// When a peer has last sent requests for the leader.
+    pub(super) fn last_request_of(&self, node: NodeId) -> Option<Instant> {
+        self.calls_of(node)?.with_requests
+    }
+
+    /// Whether this node and the voters that have called it lately are a majority.
+    pub(super) fn is_called_by_majority(&self) -> bool {
+        2 * self.quiet_voters().len() < self.members().voter_ids().count()
+    }
+
+    fn calls_of(&self, node: NodeId) -> Option<Calls> {
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+    }
+
+    /// The other voters that have not called lately.
+    fn quiet_voters(&self) -> Vec<NodeId> {
+        let longest = self.longest_quiet();
+        let is_quiet =
+            |node: &NodeId| self.calls_of(*node).is_none_or(|it| it.any.elapsed() >= longest);
+        let (members, own) = (self.members(), self.identity.node_id);
+        members.voter_ids().map(node_id).filter(|node| *node != own).filter(is_quiet).collect()
     }
 
     /// How long a healthy leader goes without a call: followers renew their leases more than four times as
@@ -70,7 +101,7 @@ impl Member {
         lease.map_or(QUIET_WITHOUT_LEASES, |lease| lease / 4 + 2 * TICK)
     }
 
-    /// Asks another voter to call back, and returns that voter if it has tried in vain.
+    /// Asks a quiet voter to call back, and returns that voter if it has tried in vain.
     ///
     /// Returns none unless the other voters that are alive form a majority: a successor must be
     /// elected without this node's vote.
@@ -85,12 +116,15 @@ impl Member {
         if 2 * others.len() <= members.voter_ids().count() {
             return None;
         }
-        let peer = (node_id(others[0]), members.get_node(&others[0])?.addr.as_str());
+        let quiet = self.quiet_voters();
+        let voter = others.into_iter().find(|id| quiet.contains(&node_id(*id)))?;
+        let peer = (node_id(voter), members.get_node(&voter)?.addr.as_str());
         let asked_at = Instant::now();
         // A node answers an introduction after it has called the address of the one that asks.
         let (lane, limit) = (Lane::Forward, 2 * PROBE_TIMEOUT);
         let reply = ask(&self.peers, &self.identity, peer, lane, Ask::Introduce, limit).await;
         let has_tried = matches!(reply, Ok(Ok(Reply::Introduced(it))) if it.has_looked);
-        (has_tried && self.last_called() < asked_at).then_some(peer.0)
+        let has_called = self.calls_of(peer.0).is_some_and(|it| it.any >= asked_at);
+        (has_tried && !has_called && !self.is_called_by_majority()).then_some(peer.0)
     }
 }

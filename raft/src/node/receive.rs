@@ -21,9 +21,12 @@ impl Member {
     /// Serves a frame; whatever is wrong with it is in the reply, and in the
     /// server's log.
     pub(super) async fn receive(self: &Arc<Self>, frame: &[u8], announcer: &Announcer) -> Reply {
-        self.record_call();
         let metadata = self.applied.borrow().metadata.clone();
-        match self.gatekeeper.admit(frame, &self.identity, &metadata) {
+        let admitted = self.gatekeeper.admit(frame, &self.identity, &metadata);
+        if let Ok((from, ask)) = &admitted {
+            self.record_call(*from, ask);
+        }
+        match admitted {
             Ok((from, Ask::Introduce)) => Reply::Introduced(self.acquaintance(from).await),
             Ok((_, Ask::WhoIsThere)) => Reply::Incarnation(self.server.incarnation),
             Ok((_, Ask::TakeBack(claim))) => {

@@ -111,7 +111,7 @@ impl Member {
 
     /// The leader as far as this node knows, and where it is reached.
     fn leader(&self) -> Option<(NodeId, String)> {
-        if self.misses_leader() {
+        if self.misses_leader() || self.is_unreached_learner() {
             return None;
         }
         let metrics = self.raft.metrics();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant as StdInstant};
 
 use cluster::NodeId;
 use cluster::ddl_log::{DdlCommand, Token};
-use cluster::lease::Silence;
+use cluster::lease::{LEAST_VOTERS, Silence};
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState, Outcome};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -23,6 +23,8 @@ use crate::store::Applied;
 
 /// The interval between two checks.
 const TICK: Duration = Duration::from_millis(250);
+/// A member calls the leader at least this often, whatever its settings. The leader takes one that stops for cut off.
+const LONGEST_CALL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the leader has seen since it leads.
 struct Watch {
@@ -157,13 +159,20 @@ async fn announce_server(member: Arc<Member>) {
 /// Renews this node's lease through the leader, which asks a majority, for as long as leases are wanted. The lease
 /// counts from the question on. A node that finds itself marked down, in what was decided by then, gets none.
 async fn maintain_lease(member: Arc<Member>) {
+    let mut last_call = StdInstant::now();
     loop {
         let voters = member.voters_wanted();
         let Some(lease) = member.lease().filter(|_| voters > 0) else {
             if voters > 0 {
                 (member.server.renew_lease)(None);
             }
-            tokio::time::sleep(TICK).await;
+            let next = Instant::now() + TICK;
+            if voters >= LEAST_VOTERS && last_call.elapsed() >= LONGEST_CALL_INTERVAL {
+                last_call = StdInstant::now();
+                // The leader's settings may expect requests for leases. The answer is of no use.
+                member.through_leader(Request::Confirm, next).await.ok();
+            }
+            tokio::time::sleep_until(next).await;
             continue;
         };
         let (asked, deadline) = (StdInstant::now(), Instant::now() + lease);
@@ -172,8 +181,15 @@ async fn maintain_lease(member: Arc<Member>) {
             let lease = member.lease().map_or(lease, |now| now.min(lease));
             (member.server.renew_lease)(Some(asked + lease));
             // What is left of the lease at any time has to outlast an election.
-            tokio::time::sleep_until((asked + (lease / 6).max(TICK)).into()).await;
+            tokio::time::sleep_until(
+                (asked + (lease / 6).clamp(TICK, LONGEST_CALL_INTERVAL)).into(),
+            )
+            .await;
         } else {
+            if member.is_unreached_learner() {
+                // A member that was removed learns of that only by a call.
+                member.meet_voters().await;
+            }
             // Retry soon: clients wait for the lease.
             tokio::time::sleep(TICK).await;
         }
@@ -273,7 +289,12 @@ impl Watch {
                 with_followers: with_followers.get(&node.id).map_or(Duration::ZERO, |at| now - *at),
                 can_fail_over: metadata.is_replaceable(node.id),
             };
-            if leases.is_lost(silence, voters, metadata.version()) {
+            let asked = member.last_request_of(node.id).unwrap_or(active_since);
+            let since_asked = pauses.silence(asked.max(active_since).max(self.since), now);
+            // If no majority reaches this leader, the fault is its own, and it hands the leadership over.
+            let is_cut_off = leases.is_cut_off(since_asked, voters, metadata.version())
+                && member.is_called_by_majority();
+            if is_cut_off || leases.is_lost(silence, voters, metadata.version()) {
                 commands.push(MetadataCommand::MarkDown { node: node.id });
             }
         }

@@ -22,6 +22,7 @@ mod missed_statements;
 mod moved_replicas;
 mod newcomers;
 mod old_servers;
+mod one_way_cuts;
 mod pins;
 pub mod promotion;
 mod random_faults;

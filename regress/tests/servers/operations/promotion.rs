@@ -16,7 +16,7 @@ use crate::waiting::{pause_worker, until};
 pub const T: &str = "\"Überweisung t\"";
 
 /// Creates a table with one partition on each of `parts` nodes, and 100 rows whose `v` is 0.
-fn create(session: &Session, table: &str, parts: u16, replicas: u16) -> anyhow::Result<()> {
+pub fn create(session: &Session, table: &str, parts: u16, replicas: u16) -> anyhow::Result<()> {
     session.run(&format!(
         "CREATE TABLE {table} (id int PRIMARY KEY, v int)
              WITH (distributed_by = 'id', num_parts = {parts}, replicas = {replicas})"

@@ -126,7 +126,10 @@ impl Round {
 
 /// Like `TestCluster::cut_off`, for nodes whose ids differ from their places.
 fn cut_off(cluster: &TestCluster, node: u16, length: Duration) -> anyhow::Result<()> {
-    let ids = (1..=5).map(|node| Ok(u16::try_from(cluster.member_id(node)?)?));
+    // A server that has joined again has a new id, which only its cluster knows.
+    let ids = (1..=5).map(|node| {
+        Ok(u16::try_from(cluster.superuser(node)?.integer("SELECT shardman.my_id()")?)?)
+    });
     let mut others = ids.collect::<anyhow::Result<Vec<_>>>()?;
     let own = [others.remove(usize::from(node - 1))];
     (1..=5).for_each(|it| cluster.proxy(it).refuse_nodes(if it == node { &others } else { &own }));
