@@ -817,6 +817,19 @@ COMMENT ON COLUMN shardman.zones.zone IS 'zone of its server; null if none is se
 COMMENT ON COLUMN shardman.zones.standby_zone IS 'zone of its standby; null if it has no standby or none is set';
 GRANT SELECT ON shardman.zones TO PUBLIC;
 
+CREATE FUNCTION shardman.local_digest() RETURNS text
+    LANGUAGE plpgsql VOLATILE PARALLEL UNSAFE SET search_path = pg_catalog, pg_temp SET lock_timeout = '4s'
+    AS $$
+    BEGIN
+        RETURN md5(shardman.local_schema()::text);
+    EXCEPTION WHEN lock_not_available THEN
+        -- A schema change that waits for a lost node keeps its locks, and the rest of the report is needed most then.
+        RETURN NULL;
+    END
+    $$;
+COMMENT ON FUNCTION shardman.local_digest() IS 'internal: a digest of shardman.local_schema(), or NULL if a table stays locked';
+REVOKE ALL ON FUNCTION shardman.local_digest() FROM PUBLIC;
+
 CREATE OR REPLACE FUNCTION shardman.local_health() RETURNS jsonb
     LANGUAGE sql VOLATILE PARALLEL UNSAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS $$
@@ -824,7 +837,7 @@ CREATE OR REPLACE FUNCTION shardman.local_health() RETURNS jsonb
             'raft', shardman.raft_status_json()::jsonb,
             'positions', (SELECT jsonb_object_agg(queue, applied_index) FROM shardman.log_position),
             'failures', (SELECT coalesce(jsonb_agg(format('entry %s: %s', log_position, message)), '[]') FROM shardman.ddl_failure),
-            'digest', md5(shardman.local_schema()::text),
+            'digest', shardman.local_digest(),
             'prepared', (SELECT coalesce(jsonb_agg(jsonb_build_object(
                                     'gid', gid, 'age', extract(epoch FROM clock_timestamp() - prepared))), '[]')
                          FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, 'sc_')),
@@ -867,7 +880,8 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
             SELECT n.node_id AS id, o.key AS object, o.value AS hash
             FROM shardman.on_all_nodes('schema') AS n, jsonb_each_text(n.answer) AS o
             WHERE n.node_id NOT IN (SELECT id FROM witness)
-              AND (SELECT count(DISTINCT a->>'digest') FROM answer WHERE id NOT IN (SELECT id FROM witness)) > 1),
+              AND (SELECT count(DISTINCT a->>'digest') > 1 AND every(a->>'digest' IS NOT NULL)
+                   FROM answer WHERE id NOT IN (SELECT id FROM witness))),
         difference(position, detail) AS (
             SELECT row_number() OVER (ORDER BY object),
                    format(CASE count(*) WHEN 1 THEN '%s is on node %s only' ELSE '%s differs: that of node %s' END,
@@ -899,6 +913,9 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
             UNION ALL
             SELECT 'schema changes are applied', format('node %s stands at %s', id, f)
             FROM answer, jsonb_array_elements_text(a->'failures') AS f
+            UNION ALL
+            SELECT 'schema is the same', format('not compared: a table of node %s is locked exclusively', id)
+            FROM answer WHERE a->>'digest' IS NULL
             UNION ALL
             SELECT 'schema is the same', detail FROM difference WHERE position <= 20
             UNION ALL

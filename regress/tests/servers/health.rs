@@ -235,3 +235,14 @@ fn monitoring_assigns_no_transaction_id() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_locked_table_does_not_hold_up_the_report() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (owner, admin) = (cluster.session(1)?, cluster.superuser(2)?);
+    owner.run("CREATE TABLE t (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 2)")?;
+    owner.run("BEGIN; ALTER TABLE t ADD v int")?;
+    fails(&admin, "schema is the same", "not compared: a table of node 2 is locked")?;
+    owner.run("COMMIT")?;
+    is_well(&admin)
+}

@@ -80,7 +80,7 @@ pub fn refuse_clients() -> Result<(), Report> {
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         "this server does not serve clients: another one may have its node's place",
     )
-    .hint("Connect to another node; shardman.nodes shows where each is reached."))
+    .hint("Connect to another node. If none serves, a majority may be lost; superusers can still query shardman.health()."))
 }
 
 /// Gives the session the default that its server, database, role and client have chosen. At the login only the
