@@ -78,14 +78,18 @@ fn hand_over(
     server: &mut AutonomousConnection,
 ) -> Result<(), Report> {
     check_majority_without(member.id)?;
+    // A standby that does not answer is noticed before any client is disconnected.
+    let successor =
+        AutonomousConnection::to_server(&standby.connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
     move_leadership_from(member.id)?;
     let handed_over = server
         .call("step_down", &[&true])
-        .and_then(|written| wait_until_received(standby, written.one()?))
+        .and_then(|written| wait_until_received(successor, written.one()?))
         .and_then(|()| propose(MetadataCommand::MarkDown { node: member.id }));
     if handed_over.is_err() {
-        // Best effort: the fence also expires by itself.
-        if let Err(report) = server.call("step_down", &[&false]) {
+        // The first session is given up if its commit has waited too long for the standby. The fence also expires.
+        let again = AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT);
+        if let Err(report) = again.and_then(|mut it| it.call("step_down", &[&false])) {
             warning!("node {} does not serve for a minute: {}", member.id, report.message);
         }
     }
@@ -127,9 +131,7 @@ fn move_leadership_from(node: NodeId) -> Result<(), Report> {
     Ok(())
 }
 
-fn wait_until_received(standby: &Standby, written: i64) -> Result<(), Report> {
-    let mut session =
-        AutonomousConnection::to_server(&standby.connstr, "the standby", STANDBY_COMMAND_TIMEOUT)?;
+fn wait_until_received(mut session: AutonomousConnection, written: i64) -> Result<(), Report> {
     let has_all = "SELECT pg_catalog.pg_last_wal_receive_lsn() OPERATOR(pg_catalog.>=)
                 ('0/0'::pg_catalog.pg_lsn OPERATOR(pg_catalog.+) $1::pg_catalog.numeric)";
     let check =

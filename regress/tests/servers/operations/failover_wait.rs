@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use anyhow::ensure;
-use regress::{Failpoint, Session, TestCluster, eventually, keys_on_node};
+use regress::{Failpoint, PausedProcess, Session, TestCluster, eventually, keys_on_node};
 
 use super::bank::{BOUND, add_standby, grows_by};
 use super::lost_disk::have_replicas;
@@ -121,7 +121,8 @@ fn statements_wait_for_the_failover_of_a_frozen_node() -> anyhow::Result<()> {
     succeeded
 }
 
-fn cluster_without_replicas() -> anyhow::Result<TestCluster> {
+/// Three nodes with the table [`T`], which has no replicas.
+pub fn cluster_without_replicas() -> anyhow::Result<TestCluster> {
     let cluster = TestCluster::up(3)?;
     cluster.session(1)?.run(&format!(
         "CREATE TABLE {T} (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
@@ -135,6 +136,21 @@ fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
     let cluster = cluster_without_replicas()?;
     let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     statements_succeed_after(&cluster, "kill")
+}
+
+#[test]
+fn a_node_serves_again_after_a_switchover_to_a_stalled_standby() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
+    // Without its supervisor the node goes on waiting for the standby.
+    let supervisor = pause_worker(&cluster.superuser(3)?, "keeper")?;
+    let receiver =
+        PausedProcess::stop(&standby.superuser()?.value("SELECT pid FROM pg_stat_wal_receiver")?)?;
+    admin.failure("SELECT shardman.switch_over(3)")?;
+    drop((receiver, supervisor));
+    ensure!(one.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    Ok(())
 }
 
 #[test]
