@@ -102,6 +102,11 @@ impl DdlLog {
         self.entries.range(next..).next().map(|(position, accepted)| (*position, accepted))
     }
 
+    /// Whether a node that has applied the entries up to `position` can still get all later ones.
+    pub fn has_all_after(&self, position: DdlPosition) -> bool {
+        position >= self.tail.position || self.entries.contains_key(&DdlPosition(position.0 + 1))
+    }
+
     /// Whether a change after `position` is committed that `node` has coordinated. A coordinator's own part is not
     /// prepared, so after a crash nothing holds its locks until the DDL queue runs it again.
     pub fn has_committed_after(&self, position: DdlPosition, node: NodeId) -> bool {

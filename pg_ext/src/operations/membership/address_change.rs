@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
 use std::time::Instant;
 
+use cluster::ddl_log::DdlPosition;
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState};
 use cluster::{LogIndex, NodeId};
 use pg::Report;
@@ -47,11 +48,9 @@ pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
 /// Partitions with a replica in sync fail over first.
 pub fn accept_copy(node: NodeId) -> Result<(), Report> {
     // A restored server may have an outdated credential.
-    let has_its_place = match registry()?.member(node) {
-        Some(member) => connect(member, &member.connstr)?.is_recognised()?,
-        None => false,
-    };
-    if !has_its_place {
+    let mut server = registry()?.member(node).map(|it| connect(it, &it.connstr)).transpose()?;
+    if server.as_mut().map(AutonomousConnection::is_recognised).transpose()? != Some(true) {
+        server.map_or(Ok(()), |server| check_can_catch_up(server, node))?;
         await_promotion_of_replicas(node)?;
         log_client::ask(&Request::AcceptCopy { node })?;
     }
@@ -66,6 +65,22 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
     .hint("shardman.nodes shows its state; shardman.ddl_failure and the log of its server show what it waits for."))
 }
 
+/// Refuses a server that could never serve. Accepting it would only fence the node's own data directory.
+fn check_can_catch_up(mut server: AutonomousConnection, node: NodeId) -> Result<(), Report> {
+    let sql =
+        "SELECT applied_index FROM shardman.log_position WHERE queue OPERATOR(pg_catalog.=) 'ddl'";
+    let position = DdlPosition(server.ask(sql)?.one()?);
+    if log_client::confirmed_metadata()?.ddl().has_all_after(position) {
+        return Ok(());
+    }
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("the server at the address of node {node} is too old to take its place"),
+    )
+    .detail("It lacks schema changes that the node had applied, and that the metadata log has discarded since.")
+    .hint("Recover it with all of the node's WAL. Otherwise remove the node with shardman.rm_node(force => true), which promotes its replicas first."))
+}
+
 fn await_promotion_of_replicas(node: NodeId) -> Result<(), Report> {
     if log_client::confirmed_metadata()?.promotes_before_restore(node) {
         notice!("waiting until the replicas of node {node} are promoted");
@@ -78,7 +93,7 @@ fn await_promotion_of_replicas(node: NodeId) -> Result<(), Report> {
         format!("the replicas of node {node} have not been promoted yet"),
     )
     .detail("They are in sync, and may have commits that the restored server lacks.")
-    .hint("The failover begins when the node is marked down, which needs shardman.node_timeout above zero. shardman.cmd_log shows what it waits for; shardman.cancel_cmd() of that job gives those commits up."))
+    .hint("The failover begins when the node is marked down, which needs shardman.node_timeout above zero. shardman.cmd_log shows what it waits for. If you cancel that job, the server can be accepted, and those commits are lost."))
 }
 
 /// Waits until the metadata log meets a condition, and returns false after the timeout of `accept_node()`.

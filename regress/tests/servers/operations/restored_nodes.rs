@@ -1,12 +1,14 @@
-//! A server that was restored from a backup takes the place of a node with replicas.
+//! A server that was restored from a backup runs at the address of a lost node.
 
 use anyhow::ensure;
 use regress::{Failpoint, Session, TestCluster, eventually, keys_on_node};
 
 use super::bank::BOUND;
+use super::failover_wait::cluster_without_replicas;
 use super::fault_matrix::all_is_well;
 use super::promotion::{T, cluster_of, ensure_changed};
 use super::server::Server;
+use crate::waiting::until;
 
 const ACCEPT: &str = "SELECT shardman.accept_node(3)";
 
@@ -45,8 +47,24 @@ fn replicas_are_promoted_before_a_restored_server_is_accepted() -> anyhow::Resul
 }
 
 #[test]
+fn a_backup_that_cannot_catch_up_is_refused_and_the_node_can_still_return() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let (backup, admin) = (Server::backup_of(&cluster, 3, 3)?, cluster.superuser(1)?);
+    cluster.session(1)?.run(&format!("ALTER TABLE {T} ADD later int"))?;
+    until(&admin, "shardman.schema_log()->>'kept' = '0'")?;
+    cluster.on_node("kill", 3)?;
+    start_fenced(&backup)?;
+    let refusal = admin.failure(ACCEPT)?;
+    ensure!(refusal.message().contains("is too old"), "{refusal:?}");
+    backup.stop()?;
+    cluster.on_node("start", 3)?;
+    all_is_well(&cluster).map(drop)
+}
+
+#[test]
 fn an_old_backup_takes_no_part_in_a_schema_change() -> anyhow::Result<()> {
-    let (cluster, one) = cluster_of(3)?;
+    let cluster = cluster_without_replicas()?;
+    let one = cluster.session(1)?;
     // The node is not marked down, so the change is sent to its address.
     for node in [1, 2] {
         cluster.superuser(node)?.run("ALTER SYSTEM SET shardman.node_timeout = 0")?;
