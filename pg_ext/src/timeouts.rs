@@ -6,6 +6,8 @@ use std::time::Duration;
 pub const CREDENTIAL_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a backend waits for the metadata worker's answer: longer than the worker itself allows any request.
 pub const METADATA_REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a backend that waits for a state of the metadata waits in one request for new entries of the log.
+pub const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a backend waits for this node's catalogues to show a decision of the metadata log.
 pub const CATALOG_APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a backend polls the catalogues for a decision of the log: the applier's commit wakes nobody.
@@ -165,8 +167,6 @@ pub const SWITCHOVER_WAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const SWITCHOVER_FENCE_DURATION: Duration = Duration::from_secs(60);
 /// How long a switchover waits for the standby to serve as the node.
 pub const SWITCHOVER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a switchover waits in one request for new entries of the metadata log.
-pub const SWITCHOVER_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that catches up on replicated tables waits to connect to their home node, and for each step. Writers
 /// that take longer are awaited by the next attempt.
 pub const REPLICATED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -224,8 +224,6 @@ pub const SWITCHOVER_REPLICA_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 pub const ADDRESS_CHANGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long `accept_node()` waits for the promotion of replicas, and then for the node to receive the log and catch up.
 pub const ACCEPT_NODE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long `accept_node()` waits in one request for new entries of the metadata log.
-pub const ACCEPT_NODE_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for connecting to the address of a new cluster's first node, and for the answer.
 pub const CLUSTER_ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for connecting to a server in `restore_cluster()`, and for each of its answers.

@@ -1,7 +1,6 @@
 //! CREATE and DROP TABLESPACE on every node, and where partitions lie.
 #![allow(unsafe_code)]
 
-use cluster::LogIndex;
 use cluster::jobs::JobKind;
 use cluster::sharding::StorageParameter;
 use pg::lists::cells;
@@ -20,7 +19,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::ddl::common::options::read_parameter;
 use crate::jobs::submit_and_wait;
 use crate::node::identity::my_identity_if_any;
-use crate::node::log_client::ask_log;
+use crate::node::log_client::local_metadata;
 use crate::settings;
 
 /// The placeholder for the node's id in a location.
@@ -146,7 +145,7 @@ pub fn is_on_every_node(name: &str) -> Result<bool, Report> {
     if my_identity_if_any()?.is_none() {
         return Ok(false);
     }
-    let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
+    let metadata = local_metadata()?;
     Ok(metadata.jobs().has_tablespace(name))
 }
 

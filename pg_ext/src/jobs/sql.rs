@@ -1,6 +1,5 @@
 //! The SQL-callable functions of jobs.
 
-use cluster::LogIndex;
 use cluster::jobs::{Job, JobCommand, JobId, JobKind, JobRefusal, Jobs, RebalanceGoal};
 use pg::relation::printed_name;
 use pg::{OrRaise, Report, compat, session};
@@ -12,7 +11,7 @@ use super::order::{older_job, waits_for};
 use super::{log, role_of, submit};
 use crate::catalog::registry;
 use crate::node::identity::my_identity_if_any;
-use crate::node::log_client::{self, ask_log};
+use crate::node::log_client::{self, local_metadata};
 use crate::timeouts::JOB_DEADLOCK_CHECK_INTERVAL;
 
 /// All jobs as a JSON array; empty outside of a cluster.
@@ -21,7 +20,7 @@ fn jobs_json() -> String {
     if my_identity_if_any().or_raise().is_none() {
         return "[]".to_owned();
     }
-    let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO).or_raise();
+    let metadata = local_metadata().or_raise();
     let jobs = metadata.jobs().all().map(|job| {
         let nodes = job.tasks.iter().map(|(node, task)| {
             serde_json::json!({
@@ -119,7 +118,7 @@ fn job_id(id: i64) -> JobId {
 /// The job, if it is the current user's or of a role that it belongs to.
 #[allow(unsafe_code)]
 fn owned(id: JobId) -> Result<Job, Report> {
-    let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
+    let metadata = local_metadata()?;
     let job = metadata.jobs().get(id).ok_or(JobRefusal::Unknown { id }).map_err(log::refused)?;
     // SAFETY: the function takes any two OIDs.
     let has_privileges_of = |role| unsafe { pg_sys::has_privs_of_role(session::user_id(), role) };

@@ -17,7 +17,7 @@ use raft::{
 };
 
 use super::identity;
-use crate::timeouts::{CATALOG_APPLY_TIMEOUT, METADATA_REQUEST_TIMEOUT};
+use crate::timeouts::{CATALOG_APPLY_TIMEOUT, METADATA_REQUEST_TIMEOUT, METADATA_WAIT_TIMEOUT};
 
 /// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
@@ -226,6 +226,20 @@ pub fn ask_log(beyond: LogIndex, timeout: Duration) -> Result<(LogIndex, Metadat
         Response::Metadata { index, metadata } => Ok((index, Arc::unwrap_or_clone(metadata))),
         _ => Err(unexpected_answer()),
     }
+}
+
+/// Waits until this node's copy of the metadata meets a condition, and returns false after `timeout`. The wait can be
+/// canceled.
+pub fn wait_for(timeout: Duration, condition: impl Fn(&Metadata) -> bool) -> Result<bool, Report> {
+    let (begun, mut seen) = (Instant::now(), LogIndex(0));
+    while begun.elapsed() < timeout {
+        let (index, metadata) = ask_log(seen, METADATA_WAIT_TIMEOUT)?;
+        if condition(&metadata) {
+            return Ok(true);
+        }
+        seen = index;
+    }
+    Ok(false)
 }
 
 /// Has the log apply a command, and returns the outcome, which may be a refusal.

@@ -1,9 +1,7 @@
 //! Switchover and failover to a node's standby at an administrator's request.
 
-use std::time::Instant;
-
+use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Standby};
-use cluster::{LogIndex, NodeId};
 use pg::Report;
 use pg::wait::{WaitEvent, wait_until};
 use pgrx::prelude::*;
@@ -19,8 +17,8 @@ use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{
-    STANDBY_COMMAND_TIMEOUT, SWITCHOVER_FENCE_DURATION, SWITCHOVER_LOG_WAIT_TIMEOUT,
-    SWITCHOVER_PROMOTION_TIMEOUT, SWITCHOVER_WAL_POLL_INTERVAL, SWITCHOVER_WAL_TIMEOUT,
+    STANDBY_COMMAND_TIMEOUT, SWITCHOVER_FENCE_DURATION, SWITCHOVER_PROMOTION_TIMEOUT,
+    SWITCHOVER_WAL_POLL_INTERVAL, SWITCHOVER_WAL_TIMEOUT,
 };
 
 /// Fences the node's server and waits until its standby is promoted.
@@ -148,16 +146,11 @@ fn wait_until_received(mut session: AutonomousConnection, written: i64) -> Resul
 }
 
 fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
-    let (begun, mut seen) = (Instant::now(), LogIndex(0));
-    while begun.elapsed() < SWITCHOVER_PROMOTION_TIMEOUT {
-        let (index, metadata) = log_client::ask_log(seen, SWITCHOVER_LOG_WAIT_TIMEOUT)?;
-        let serves = |record: &NodeRecord| {
-            record.state == NodeState::Active && record.connstr == standby.connstr
-        };
-        if metadata.node(node).is_some_and(serves) {
-            return member_list::wait_until_active(node);
-        }
-        seen = index;
+    let serves = |record: &NodeRecord| {
+        record.state == NodeState::Active && record.connstr == standby.connstr
+    };
+    if log_client::wait_for(SWITCHOVER_PROMOTION_TIMEOUT, |it| it.node(node).is_some_and(serves))? {
+        return member_list::wait_until_active(node);
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,

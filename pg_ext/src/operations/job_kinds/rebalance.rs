@@ -1,7 +1,5 @@
 //! Several moves, some at the same time, each a job of its own.
 
-use std::time::Duration;
-
 use cluster::LogIndex;
 use cluster::jobs::{JobCommand, JobId, JobKind, RebalanceGoal};
 use cluster::metadata::Metadata;
@@ -14,7 +12,7 @@ use crate::jobs::driver::JobDriver;
 use crate::jobs::kind::{Kind, Next};
 use crate::jobs::order::{key_of, moves_of};
 use crate::jobs::{self, log};
-use crate::node::log_client::ask_log;
+use crate::node::log_client::{ask_log, local_metadata};
 use crate::operations::moves;
 use crate::partitions::lookup;
 use crate::settings;
@@ -81,7 +79,7 @@ impl Kind for Rebalance {
     }
 
     fn clean_up(&self, driving: &mut JobDriver) -> Result<Next, Report> {
-        let (_, metadata) = ask_log(LogIndex(0), Duration::ZERO)?;
+        let metadata = local_metadata()?;
         for job in moves_of(driving.job().id, metadata.jobs()) {
             log::change(JobCommand::Cancel { job: job.id, at: log::now() })?;
         }

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
-use std::time::Instant;
 
+use cluster::NodeId;
 use cluster::ddl_log::DdlPosition;
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState};
-use cluster::{LogIndex, NodeId};
 use pg::Report;
 use pgrx::prelude::*;
 use raft::Request;
@@ -17,9 +16,7 @@ use crate::node::address::Address;
 use crate::node::log_client::{self, propose};
 use crate::node::member_list;
 use crate::rpc::autonomous::AutonomousConnection;
-use crate::timeouts::{
-    ACCEPT_NODE_LOG_WAIT_TIMEOUT, ACCEPT_NODE_TIMEOUT, ADDRESS_CHANGE_CHECK_TIMEOUT,
-};
+use crate::timeouts::{ACCEPT_NODE_TIMEOUT, ADDRESS_CHANGE_CHECK_TIMEOUT};
 
 /// Records a node's new address. Its server may run there already, or be started there later.
 pub fn set_address(node: NodeId, connstr: &str) -> Result<(), Report> {
@@ -55,7 +52,8 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
         log_client::ask(&Request::AcceptCopy { node })?;
     }
     let is_active = |node: &NodeRecord| node.state == NodeState::Active;
-    if await_log(|it| !it.has_end_of(node) && it.node(node).is_some_and(is_active))? {
+    let serves = |it: &Metadata| !it.has_end_of(node) && it.node(node).is_some_and(is_active);
+    if log_client::wait_for(ACCEPT_NODE_TIMEOUT, serves)? {
         return Ok(());
     }
     Err(Report::new(
@@ -85,7 +83,7 @@ fn await_promotion_of_replicas(node: NodeId) -> Result<(), Report> {
     if log_client::confirmed_metadata()?.promotes_before_restore(node) {
         notice!("waiting until the replicas of node {node} are promoted");
     }
-    if await_log(|it| !it.promotes_before_restore(node))? {
+    if log_client::wait_for(ACCEPT_NODE_TIMEOUT, |it| !it.promotes_before_restore(node))? {
         return Ok(());
     }
     Err(Report::new(
@@ -94,19 +92,6 @@ fn await_promotion_of_replicas(node: NodeId) -> Result<(), Report> {
     )
     .detail("They are in sync, and may have commits that the restored server lacks.")
     .hint("The failover begins when the node is marked down, which needs shardman.node_timeout above zero. shardman.cmd_log shows what it waits for. If you cancel that job, the server can be accepted, and those commits are lost."))
-}
-
-/// Waits until the metadata log meets a condition, and returns false after the timeout of `accept_node()`.
-fn await_log(condition: impl Fn(&Metadata) -> bool) -> Result<bool, Report> {
-    let (begun, mut seen) = (Instant::now(), LogIndex(0));
-    while begun.elapsed() < ACCEPT_NODE_TIMEOUT {
-        let (index, metadata) = log_client::ask_log(seen, ACCEPT_NODE_LOG_WAIT_TIMEOUT)?;
-        if condition(&metadata) {
-            return Ok(true);
-        }
-        seen = index;
-    }
-    Ok(false)
 }
 
 /// Refuses an address where something else answers than a server of that node, and options that its running server does not meet.

@@ -1,6 +1,6 @@
 //! Forgetting a cluster that has removed this server.
 
-use cluster::{LogIndex, NodeId};
+use cluster::NodeId;
 use pg::Report;
 use pg::wait::{WaitEvent, wait_until};
 use pgrx::prelude::*;
@@ -11,7 +11,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::{ActingAs, note_changed_placement, ranges, registry};
 use crate::ha::{replicas, standby};
 use crate::node::identity::my_identity;
-use crate::node::log_client::{self, ask_log, unexpected_answer};
+use crate::node::log_client::{self, local_metadata, unexpected_answer};
 use crate::node::serving::note_new_identity;
 use crate::node::{credential, session_kind, unconfirmed_commits};
 use crate::tables::row_log;
@@ -56,7 +56,7 @@ fn is_removed(node: NodeId) -> Result<bool, Report> {
     // Either the other nodes refuse this server, or its own copy of the log has the removal.
     let is_refused = matches!(&status.state, RaftState::Fenced(_));
     Ok(is_refused || {
-        let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
+        let metadata = local_metadata()?;
         metadata.has_removed(node)
     })
 }

@@ -1,12 +1,10 @@
 //! Founds a new cluster from the surviving databases: after a restore of all nodes, or when a majority of the metadata
 //! log's voters is permanently lost.
 
-use std::time::Duration;
-
 use cluster::jobs::JobId;
 use cluster::metadata::{self, Decided, NodeRecord, Survivor, Unrestorable, restore};
 use cluster::redistribution::job_of_schema;
-use cluster::{ClusterId, Identity, LogIndex, NodeId, row_log};
+use cluster::{ClusterId, Identity, NodeId, row_log};
 use pg::json::to_json;
 use pg::relation::qualified_name;
 use pg::rows::Required;
@@ -103,7 +101,7 @@ fn unfinished() -> Result<Option<Vec<NodeId>>, Report> {
 
 /// Makes those of the nodes that have not been removed since members of this server's cluster.
 fn admit_all(nodes: &[NodeId]) -> Result<(), Report> {
-    let (_, metadata) = log_client::ask_log(LogIndex::default(), Duration::ZERO)?;
+    let metadata = log_client::local_metadata()?;
     for node in nodes.iter().filter_map(|id| metadata.node(*id)) {
         admit(node).map_err(|error| {
             error.replace_hint(&format!(

@@ -1,8 +1,8 @@
 //! The SQL-callable functions of moving.
 
+use cluster::NodeId;
 use cluster::jobs::{JobKind, RebalanceGoal};
 use cluster::rebalance::PlannedMove;
-use cluster::{LogIndex, NodeId};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
@@ -11,7 +11,7 @@ use super::rebalance_goal::{named_group, nodes_that_stay, plan_moves};
 use crate::catalog::registry;
 use crate::ddl::common::placement::check_pins;
 use crate::jobs;
-use crate::node::log_client::ask_log;
+use crate::node::log_client::local_metadata;
 use crate::partitions::lookup::{part_name, partition_of};
 use crate::rpc::peers::active;
 
@@ -111,7 +111,7 @@ fn submit_rebalance(goal: RebalanceGoal) -> Result<i64, Report> {
 /// Submits a job that moves several partitions. One at a time: two plans made of the same placement
 /// would undo each other.
 pub fn submit_campaign(kind: JobKind) -> Result<i64, Report> {
-    let (_, metadata) = ask_log(LogIndex(0), std::time::Duration::ZERO)?;
+    let metadata = local_metadata()?;
     let is_one =
         |kind: &JobKind| matches!(kind, JobKind::Rebalance(_) | JobKind::PinPartition { .. });
     let other = metadata.jobs().all().find(|job| is_one(&job.kind) && !job.status.is_over());
