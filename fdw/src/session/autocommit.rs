@@ -32,7 +32,7 @@ use super::registry::{participants, slots};
 use super::session::{Request, start_time_portal};
 use super::slot::Slot;
 use crate::cluster_map::{self, Ended};
-use crate::transport::{Reply, Ticket};
+use crate::transport::{Outage, Phase, Reply, Ticket};
 
 thread_local! {
     static LOOKS_AHEAD: Cell<bool> = const { Cell::new(false) };
@@ -179,7 +179,8 @@ pub enum Autocommit {
 
 impl Slot {
     /// Runs a request in remote autocommit. Returns `None` if it needs a transaction: the handshake is still pending,
-    /// the statement has or once had more rows than requested, or triggers have to fire here for its writes.
+    /// the statement has or once had more rows than requested, or it writes and either triggers have to fire here or
+    /// the node is down.
     pub(crate) fn run_autocommit(
         self: &Rc<Slot>,
         request: &Request<'_>,
@@ -188,6 +189,11 @@ impl Slot {
         {
             let session = self.lease()?;
             if session.handshake.is_some() || self.wants_transaction(request.statement) {
+                return Ok(None);
+            }
+            // A node that is down may not answer, and only a transaction is then known to be rolled back.
+            let is_down = |node| Outage::of(node).phase != Phase::Over;
+            if autocommit == Autocommit::Write && session.node.is_some_and(is_down) {
                 return Ok(None);
             }
         }

@@ -476,7 +476,14 @@ impl Connection {
 
     /// Checks, without waiting, whether an idle connection is still alive.
     pub fn check_alive(&mut self) -> bool {
-        self.receive();
+        // The end of the stream may be right behind a message that was not waited for, such as the reply to a COMMIT.
+        while self.lost.is_none() {
+            let outcome = self.stream.read(&mut self.landing);
+            let has_read = outcome.is_ok();
+            if !self.received(outcome) && !has_read {
+                break;
+            }
+        }
         self.lost.is_none()
     }
 

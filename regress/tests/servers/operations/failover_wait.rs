@@ -25,7 +25,7 @@ fn after_fault(cluster: &TestCluster, fault: &str, clients: &[Client<'_>]) -> an
             let session = cluster.session(node)?;
             session.run(PATIENT)?;
             // A statement that has reached a frozen node may be committed there, so writers have no session with it.
-            if at == 0 {
+            if at == 0 || fault == "kill" {
                 session.run(&format!("SELECT count(*) FROM {T}"))?;
             }
             ready.push((client, session, keys.next().expect("enough keys")));
@@ -136,6 +136,20 @@ fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
     let cluster = cluster_without_replicas()?;
     let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     statements_succeed_after(&cluster, "kill")
+}
+
+#[test]
+fn a_write_for_a_node_that_is_known_to_be_down_has_a_known_outcome() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let (session, key) = (cluster.session(1)?, keys_on_node(&cluster, T, 3)?[0]);
+    session.run(&add_one(key))?;
+    cluster.on_node("pause", 3)?;
+    let is_down = until(&session, "state = 'down' FROM shardman.nodes WHERE id = 3");
+    let write = is_down.map(|()| session.run(&add_one(key)));
+    cluster.on_node("resume", 3)?;
+    let write = write?;
+    ensure!(code_of(&write) == Some("08006"), "{write:?}");
+    until(&session, &format!("v = 1 FROM {T} WHERE id = {key}"))
 }
 
 #[test]
