@@ -3,11 +3,12 @@
 //! A frozen server's machine goes on acknowledging packets, so only the log can end a wait for it. An outage keeps its
 //! number when it is over: a failover may begin and end between two polls of a waiting backend.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use cluster::NodeId;
 use cluster::metadata::{Metadata, NodeState};
 use fdw::{Outage, Phase};
+use pg::clock;
 use pg::shared_memory::Shared;
 
 /// The latest outage of one node. Only the metadata worker writes it.
@@ -16,12 +17,17 @@ pub struct Latest {
     node: AtomicU32,
     number: AtomicU32,
     phase: AtomicU32,
+    /// When this node learned that the other was down, as a `timestamptz`, and the other's incarnation then.
+    began: AtomicI64,
+    incarnation: AtomicU64,
+    /// Whether the node has had another incarnation since.
+    is_succeeded: AtomicBool,
 }
 
 /// The latest outages of up to 64 nodes. If more nodes have had one, the oldest is forgotten.
 #[allow(unsafe_code)]
 pub static OUTAGES: Shared<Latest> =
-    // SAFETY: zero is a valid atomic integer.
+    // SAFETY: zero is a valid atomic integer or boolean.
     unsafe { Shared::zeroed(c"shardman outages", || 64) };
 
 /// The latest outage of a node. Reads only atomics, so a signal handler may call it.
@@ -37,6 +43,12 @@ pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
     let nodes = OUTAGES.all().iter().map(|slot| NodeId(slot.node.load(Ordering::Acquire)));
     let outages = nodes.filter(|node| node.0 != 0).map(|node| (node, latest(node)));
     outages.filter(|(_, it)| it.phase != Phase::Over).map(|(node, it)| (node, it.number))
+}
+
+/// The nodes whose server was restarted or replaced after it was marked down, each with the time of that mark.
+pub fn with_new_server() -> impl Iterator<Item = (NodeId, i64)> {
+    let slots = OUTAGES.all().iter().filter(|slot| slot.is_succeeded.load(Ordering::Acquire));
+    slots.map(|it| (NodeId(it.node.load(Ordering::Acquire)), it.began.load(Ordering::Relaxed)))
 }
 
 /// A number that grows whenever a node is marked down, and when a failover begins or ends.
@@ -56,8 +68,18 @@ pub fn note(metadata: &Metadata) {
             NodeState::Down => Phase::Down,
             _ => Phase::Over,
         };
-        if latest(member.id).phase != phase {
+        let before = latest(member.id).phase;
+        if before != phase {
             record_phase(member.id, phase);
+        }
+        let Some(slot) = slot_of(member.id) else { continue };
+        let incarnation = metadata.incarnation_of(member.id).map_or(0, |it| it.0);
+        if before == Phase::Over && phase != Phase::Over {
+            slot.is_succeeded.store(false, Ordering::Release);
+            slot.began.store(clock::timestamp(), Ordering::Relaxed);
+            slot.incarnation.store(incarnation, Ordering::Relaxed);
+        } else if slot.incarnation.load(Ordering::Relaxed) != incarnation {
+            slot.is_succeeded.store(true, Ordering::Release);
         }
     }
 }

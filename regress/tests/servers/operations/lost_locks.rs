@@ -1,8 +1,10 @@
-//! Transactions whose row locks or writes are on a node that freezes and fails over.
+//! Transactions whose row locks or writes are on a node that freezes and fails over, or whose coordinator does.
 
 use anyhow::ensure;
 use regress::{Failpoint, Session, TestCluster, keys_on_node};
 
+use super::bank::add_standby;
+use super::failover_wait::cluster_without_replicas;
 use super::promotion::{T, cluster_of, until_failed_over};
 use crate::waiting::{code_of, until};
 
@@ -74,5 +76,24 @@ fn a_promotion_waits_for_a_commit_that_relies_on_locks_of_the_former_node() -> a
         written[0], written[1]
     ))?;
     ensure!(rows == 2 || rows == 0 && !is_acknowledged, "{rows} rows");
+    Ok(())
+}
+
+#[test]
+fn locks_of_a_frozen_server_end_when_its_standby_is_promoted() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (one, holder) = (cluster.session(1)?, cluster.session(3)?);
+    let key = keys_on_node(&cluster, T, 1)?[0];
+    holder.run(&format!("BEGIN; UPDATE {T} SET v = 9 WHERE id = {key}"))?;
+    cluster.on_node("pause", 3)?;
+    let written = (|| {
+        until(&one, "count(*) = 0 FROM shardman.standbys")?;
+        until(&one, "bool_and(state = 'active') FROM shardman.nodes")?;
+        one.run("SET lock_timeout = '20s'")?;
+        one.integer(&format!("UPDATE {T} SET v = v + 1 WHERE id = {key} RETURNING v"))
+    })();
+    cluster.on_node("kill", 3)?;
+    ensure!(written? == 1);
     Ok(())
 }
