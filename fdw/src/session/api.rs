@@ -103,7 +103,8 @@ pub fn is_open(node: NodeId, id: u64) -> bool {
 /// Whether the session with this [`Remote::id`] answers in time; it is given up if not. The node does
 /// not become a participant of the transaction.
 pub fn answers(node: NodeId, id: u64) -> Result<bool, Error> {
-    const PING: &str = "SHOW server_version_num";
+    /// Any statement would need an effective user, which the node forgets at a rollback.
+    const PING: &str = "";
     const PING_TIMEOUT: Duration = Duration::from_secs(5);
     idle::begin_use();
     let Some(slot) = slot_of(node).filter(|_| is_open(node, id)) else { return Ok(false) };

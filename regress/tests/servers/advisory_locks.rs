@@ -271,3 +271,28 @@ fn a_client_that_polls_gets_the_lock_of_a_frozen_node() -> anyhow::Result<()> {
     assert_eq!(holder.failure("SELECT 1")?.code().code(), "55000");
     Ok(())
 }
+
+#[test]
+fn a_holder_goes_on_after_a_rollback_on_other_nodes() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (holder, other) = (cluster.session(1)?, cluster.session(3)?);
+    holder.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3);
+         INSERT INTO t SELECT g, 0 FROM generate_series(1, 20) g",
+    )?;
+    let here = format!("UPDATE t SET v = v + 1 WHERE id = {}", key_on_node(&cluster, "t", 1)?);
+    holder.run("SELECT shardman.advisory_lock(7)")?;
+    holder.run("BEGIN; UPDATE t SET v = 9; ROLLBACK")?;
+    holder.run(&here)?;
+
+    holder.run("BEGIN; UPDATE t SET v = 9")?;
+    cluster.superuser(2)?.run(
+        "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks WHERE locktype = 'advisory' GROUP BY pid",
+    )?;
+    assert_eq!(holder.failure("COMMIT")?.code().code(), "08006");
+    holder.run(&here)?;
+    assert_eq!(holder.integer("SELECT sum(v) FROM t")?, 2);
+    assert!(!is_free(&other)?);
+    assert_eq!(holder.value("SELECT shardman.advisory_unlock(7)")?, "t");
+    Ok(())
+}
