@@ -21,7 +21,7 @@ pub struct Latest {
     began: AtomicI64,
     incarnation: AtomicU64,
     /// Whether the node has had another incarnation since.
-    is_succeeded: AtomicBool,
+    has_new_server: AtomicBool,
 }
 
 /// The latest outages of up to 64 nodes. If more nodes have had one, the oldest is forgotten.
@@ -47,7 +47,7 @@ pub fn going_on() -> impl Iterator<Item = (NodeId, u32)> {
 
 /// The nodes whose server was restarted or replaced after it was marked down, each with the time of that mark.
 pub fn with_new_server() -> impl Iterator<Item = (NodeId, i64)> {
-    let slots = OUTAGES.all().iter().filter(|slot| slot.is_succeeded.load(Ordering::Acquire));
+    let slots = OUTAGES.all().iter().filter(|slot| slot.has_new_server.load(Ordering::Acquire));
     slots.map(|it| (NodeId(it.node.load(Ordering::Acquire)), it.began.load(Ordering::Relaxed)))
 }
 
@@ -75,11 +75,11 @@ pub fn note(metadata: &Metadata) {
         let Some(slot) = slot_of(member.id) else { continue };
         let incarnation = metadata.incarnation_of(member.id).map_or(0, |it| it.0);
         if before == Phase::Over && phase != Phase::Over {
-            slot.is_succeeded.store(false, Ordering::Release);
+            slot.has_new_server.store(false, Ordering::Release);
             slot.began.store(clock::timestamp(), Ordering::Relaxed);
             slot.incarnation.store(incarnation, Ordering::Relaxed);
         } else if slot.incarnation.load(Ordering::Relaxed) != incarnation {
-            slot.is_succeeded.store(true, Ordering::Release);
+            slot.has_new_server.store(true, Ordering::Release);
         }
     }
 }
