@@ -427,6 +427,10 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
                 && !(has_schema && registry.logged_of(rel).is_some()))
     });
     if is_managed && is_standby() {
+        // Other nodes connect here as soon as the log has accepted the promotion.
+        if is_node_session() {
+            return Err(not_serving_yet("Its standby has not finished its promotion."));
+        }
         return Err(Report::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             "a standby does not serve sharded and replicated tables",
@@ -547,17 +551,18 @@ pub fn wait_until_served() -> Result<(), Report> {
         Serving::CaughtUp => "No majority of the nodes has confirmed that its schema is current.",
         Serving::Behind => "It is applying schema changes that were made while it was down.",
     };
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        NOT_SERVING_YET,
-    )
-    .detail(why)
-    .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for."))
+    Err(not_serving_yet(why))
+}
+
+fn not_serving_yet(why: &str) -> Report {
+    Report::new(PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE, NOT_SERVING_YET)
+        .detail(why)
+        .hint("Retry the transaction; shardman.nodes and shardman.ddl_failure show what the node waits for.")
 }
 
 const NOT_SERVING_YET: &str = "this node does not serve sharded and replicated tables yet";
 
-/// Whether an error's message is that of [`wait_until_served`], on this node or another.
+/// Whether an error's message is that of [`not_serving_yet`], on this node or another.
 pub fn is_refusal(message: &[u8]) -> bool {
     message == NOT_SERVING_YET.as_bytes()
 }

@@ -139,6 +139,38 @@ fn statements_wait_for_the_promotion_of_a_standby() -> anyhow::Result<()> {
 }
 
 #[test]
+fn statements_wait_for_a_standby_that_is_still_in_recovery() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (one, key) = (cluster.session(1)?, keys_on_node(&cluster, T, 3)?[0]);
+    let (admin, startup) =
+        (standby.superuser()?, "FROM pg_stat_activity WHERE backend_type = 'startup'");
+    let pid = admin.value(&format!("SELECT pid {startup}"))?;
+    cluster.on_node("kill", 3)?;
+    until(&admin, &format!("wait_event = 'RecoveryRetrieveRetryInterval' {startup}"))?;
+    let recovery = PausedProcess::stop(&pid)?;
+    until(
+        &one,
+        &format!("connstr LIKE '%port={}%' FROM shardman.node WHERE id = 3", cluster.port(4)),
+    )?;
+    one.run("SET shardman.failover_wait = 0")?;
+    for sql in [format!("SELECT count(*) FROM {T}"), add_one(key)] {
+        let refused = one.failure(&sql)?;
+        ensure!(refused.code().code() == "40001", "{refused}");
+    }
+    one.run(PATIENT)?;
+    let client = one.value("SELECT pg_backend_pid()")?;
+    let writer = std::thread::spawn(move || one.integer(&format!("{} RETURNING v", add_one(key))));
+    until(
+        &cluster.superuser(1)?,
+        &format!("wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = {client}"),
+    )?;
+    drop(recovery);
+    ensure!(writer.join().expect("no panic")? == 1);
+    Ok(())
+}
+
+#[test]
 fn a_write_for_a_node_that_is_known_to_be_down_has_a_known_outcome() -> anyhow::Result<()> {
     let cluster = cluster_without_replicas()?;
     let (session, key) = (cluster.session(1)?, keys_on_node(&cluster, T, 3)?[0]);
