@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use regress::{Session, Shape, TestCluster, eventually};
 
+use crate::waiting::until;
+
 const WRITERS: u16 = 6;
 
 /// What a writer knows of its row.
@@ -100,6 +102,11 @@ fn a_killed_node_leaves_copies_equal_and_loses_nothing() -> anyhow::Result<()> {
         anyhow::Ok(written)
     })?;
     let nodes = (1..=3).map(|node| cluster.session(node)).collect::<anyhow::Result<Vec<_>>>()?;
+    // A restart that takes longer than the timeout has the node marked down, and it refuses reads until it is back.
+    // Node 3 has run all the time, so it knows first.
+    for node in nodes.iter().rev() {
+        until(node, "bool_and(state = 'active') FROM shardman.nodes")?;
+    }
     eventually("nothing is prepared any more", Duration::from_secs(30), || {
         let prepared = nodes
             .iter()

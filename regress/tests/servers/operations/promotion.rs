@@ -293,6 +293,8 @@ fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_fro
     )?;
     // The failover fences node 2, and then waits for this worker to end.
     let receiver = pause(&cluster.superuser(3)?, "backend_type = 'shardman replica worker'")?;
+    // Any node may drive the failover, and this leaves it to node 1.
+    let _launcher = pause_worker(&cluster.superuser(3)?, "job launcher")?;
     cluster.on_node("kill", 2)?;
     drop(keeper);
     commit.join().expect("no panic")?;
