@@ -55,10 +55,7 @@ fn is_removed(node: NodeId) -> Result<bool, Report> {
     };
     // Either the other nodes refuse this server, or its own copy of the log has the removal.
     let is_refused = matches!(&status.state, RaftState::Fenced(_));
-    Ok(is_refused || {
-        let metadata = local_metadata()?;
-        metadata.has_removed(node)
-    })
+    Ok(is_refused || local_metadata()?.has_removed(node))
 }
 
 /// Drops the copies that a server without a cluster has of managed tables and sequences, with its

@@ -1,9 +1,7 @@
 //! `nextval` of a managed sequence.
 
 use std::cell::Cell;
-use std::time::Duration;
 
-use cluster::LogIndex;
 use cluster::metadata::{MetadataCommand, Outcome, Refusal, SequenceBlock, SequenceBounds};
 use pg::compat::{self, raw};
 use pg::relation::qualified_name;
@@ -87,8 +85,8 @@ fn read_given_values() -> Result<Vec<(pg_sys::Oid, i64)>, Report> {
     if known.has_no_sequences() {
         return Ok(Vec::new());
     }
-    let metadata = match log_client::ask_log(LogIndex(0), Duration::ZERO) {
-        Ok((_, metadata)) => metadata,
+    let metadata = match log_client::local_metadata() {
+        Ok(metadata) => metadata,
         // The rows of a server that has no log to ask are still worth a dump.
         Err(report) => {
             warning!(
