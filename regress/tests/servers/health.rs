@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use regress::{Session, TestCluster, eventually};
 
-use crate::waiting::beside_in;
+use crate::waiting::{beside_in, until};
 
 const BOUND: Duration = Duration::from_secs(60);
 /// Registers a move that nobody works at, and returns the name that its publication would have. A
@@ -178,6 +178,17 @@ fn a_node_that_is_slow_to_answer_changes_no_result() -> anyhow::Result<()> {
     let leftovers = "SELECT count(*) FROM shardman.leftovers() WHERE node_id = 2";
     assert_eq!(with_a_wait(&two, "shardman.move", 3, || asking.integer(leftovers))?, 1);
     Ok(())
+}
+
+#[test]
+fn a_failure_of_the_ddl_queue_does_not_outlast_a_restart_that_mends_it() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    // The queue records such a failure when its server is shut down while it applies a change.
+    let record = "INSERT INTO shardman.ddl_failure VALUES (1, now(), 'the connection was closed')";
+    cluster.superuser(2)?.run(record)?;
+    cluster.on_node("stop", 2)?;
+    cluster.on_node("start", 2)?;
+    until(&cluster.superuser(2)?, "count(*) = 0 FROM shardman.ddl_failure")
 }
 
 #[test]

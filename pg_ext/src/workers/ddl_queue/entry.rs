@@ -129,8 +129,12 @@ pub fn record_failure(position: DdlPosition, report: &Report) -> Result<(), Repo
     )
 }
 
-/// Clears the recorded failure.
+/// Clears the recorded failure, if there is one.
 pub fn clear_failure() -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
-    Ok(Spi::run("DELETE FROM shardman.ddl_failure")?)
+    // A commit with a transaction id may wait for this node's followers.
+    if query::select::<i64>("SELECT log_position FROM shardman.ddl_failure", &[])?.is_empty() {
+        return Ok(());
+    }
+    query::update("DELETE FROM shardman.ddl_failure", &[])
 }

@@ -32,7 +32,8 @@ const REPORT_ENTRIES: u64 = 100;
 pub struct Queue {
     seen: LogIndex,
     reported_at: Option<Instant>,
-    has_failed: bool,
+    /// Whether `shardman.ddl_failure` is known to be empty. A row may be left from before this worker started.
+    has_no_failure: bool,
     /// The position to reach before this node serves; known once a majority has confirmed it.
     needed: Option<DdlPosition>,
 }
@@ -135,7 +136,7 @@ impl Queue {
             let due = DdlPosition(position.0 + 1);
             let Some((at, accepted)) = next.filter(|(at, _)| *at == due) else {
                 let report = too_old(position);
-                self.has_failed = true;
+                self.has_no_failure = false;
                 in_transaction(|| entry::record_failure(due, &report))?;
                 return Err(report);
             };
@@ -150,7 +151,7 @@ impl Queue {
                 Settlement::Committed => {
                     let run = entry::run(&mut session, own, at, &accepted.entry);
                     if let Err(report) = run {
-                        self.has_failed = true;
+                        self.has_no_failure = false;
                         in_transaction(|| entry::record_failure(at, &report))?;
                         return Err(report);
                     }
@@ -158,9 +159,9 @@ impl Queue {
             }
             position = at;
         }
-        if self.has_failed && position >= view.tail.position {
+        if !self.has_no_failure && position >= view.tail.position {
             in_transaction(entry::clear_failure)?;
-            self.has_failed = false;
+            self.has_no_failure = true;
         }
         Ok(position)
     }
