@@ -48,7 +48,8 @@ pub trait FailoverDriver: Log {
         &mut self,
         work: impl AsyncFnOnce(&mut Self) -> Result<T, Self::Error>,
     ) -> Result<T, Self::Error>;
-    /// Promotes replicas on all nodes, under the DDL lock. Returns how many partitions stay on `failed`.
+    /// Promotes replicas on all nodes; the caller holds the DDL lock unless there are none. Returns how many partitions
+    /// stay on `failed`.
     async fn promote(&mut self, failed: NodeId, replicas: &[Place]) -> Result<usize, Self::Error>;
 }
 
@@ -115,7 +116,7 @@ pub async fn fail_over<D: FailoverDriver>(
             driver.propose(step(ReplicaCommand::BeginTakeover)).await?;
         } else if let Some(replica_node) = finish(driver, &metadata, node, &planned).await? {
             damaged.push(replica_node);
-        } else if let Some(left) = promote(driver, node, &planned, &damaged).await?
+        } else if let Some(left) = promote(driver, &metadata, node, &planned, &damaged).await?
             && driver.propose(step(ReplicaCommand::EndTakeover)).await?
         {
             return Ok(Progress::Over(match left {
@@ -225,12 +226,19 @@ async fn finish<D: FailoverDriver>(
 /// Carries the plan out and returns how many partitions stay on the failed node; `None` if the plan is outdated.
 async fn promote<D: FailoverDriver>(
     driver: &mut D,
+    metadata: &Metadata,
     failed: NodeId,
     planned: &FailoverPlan,
     damaged: &[NodeId],
 ) -> Result<Option<usize>, D::Error> {
+    // Without an outcome, the DDL lock may wait for a transaction that only the fenced node can end. It is needed only
+    // while a schema change is under way, which may add a replica.
+    let is_final = metadata.failover_outcome(failed).is_none()
+        && metadata.ddl().token().is_none()
+        && metadata.ddl().pending().is_none();
     let promotions: &[Place] = match planned {
         FailoverPlan::Promote { promotions, .. } => promotions,
+        _ if is_final => return driver.promote(failed, &[]).await.map(Some),
         _ => &[],
     };
     let work = async |driver: &mut D| {

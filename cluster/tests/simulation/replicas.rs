@@ -294,6 +294,9 @@ impl FailoverDriver for Process {
     }
 
     async fn promote(&mut self, failed: NodeId, replicas: &[Place]) -> Result<usize, Error> {
+        if self.token.is_none() && !self.world.has(Safeguard::EmptyFailoverTakesNoLock) {
+            self.with_token(async |_| Ok(())).await?;
+        }
         self.step().await;
         let on_node = self.replicated(failed).len();
         if !replicas.is_empty() {

@@ -53,10 +53,12 @@ pub enum Safeguard {
     PromotedReplicaIsKept,
     /// A node reports only those schema changes as applied that its followers have.
     ReportedPositionIsConfirmed,
+    /// A failover that promotes nothing ends without the DDL lock.
+    EmptyFailoverTakesNoLock,
 }
 
 impl Safeguard {
-    pub const ALL: [Safeguard; 14] = [
+    pub const ALL: [Safeguard; 15] = [
         Safeguard::LeaseExpiresFirst,
         Safeguard::ClientsEndFirst,
         Safeguard::SilenceAfterTermination,
@@ -71,6 +73,7 @@ impl Safeguard {
         Safeguard::CutoverLeavesIntent,
         Safeguard::PromotedReplicaIsKept,
         Safeguard::ReportedPositionIsConfirmed,
+        Safeguard::EmptyFailoverTakesNoLock,
     ];
 
     fn needs_schema_changes(self) -> bool {
@@ -81,6 +84,7 @@ impl Safeguard {
                 | CutoverLeavesIntent
                 | PromotedReplicaIsKept
                 | ReportedPositionIsConfirmed
+                | EmptyFailoverTakesNoLock
         )
     }
 
@@ -91,6 +95,7 @@ impl Safeguard {
             Safeguard::PromiseBinds => 44_520,
             Safeguard::OldCopyKnowsNothing => 61_474,
             Safeguard::ReportedPositionIsConfirmed => 4188,
+            Safeguard::EmptyFailoverTakesNoLock => 677_107,
             _ => 0,
         }
     }

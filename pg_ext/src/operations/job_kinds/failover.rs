@@ -177,7 +177,8 @@ impl FailoverDriver for Driver {
     }
 
     async fn promote(&mut self, failed: NodeId, replicas: &[Place]) -> Result<usize, Report> {
-        let on_node = partitions_of(&[])?.iter().filter(|it| it.node == failed).count();
+        let partitions = self.in_transaction(|| partitions_of(&[]))?;
+        let on_node = partitions.iter().filter(|it| it.node == failed).count();
         if !replicas.is_empty() {
             limit_lock_waits()?;
             promote(&replicas.iter().copied().map(relocation).collect::<Vec<_>>())?;
