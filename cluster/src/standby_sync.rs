@@ -11,7 +11,7 @@ use crate::digits::parse_digits;
 /// A node continues without a follower that has confirmed nothing for this long.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node continues without a disconnected follower after this time.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A follower that lacks more than this many bytes of WAL catches up before commits wait for it.
 const MAX_LAG: u64 = 16 * 1024 * 1024;
 

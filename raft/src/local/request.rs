@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cluster::ddl_log::{Accepted, DdlPosition, Fate};
 use cluster::metadata::{
-    Decided, LogVersion, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome, ReplicaNodes,
-    Standby,
+    Decided, LogVersion, Metadata, MetadataCommand, NodeRecord, NodeState, Outcome, ReplicaCommand,
+    ReplicaNodes, Standby, StandbyCommand,
 };
 use cluster::restored_server::Claim;
 use cluster::row_log::{Accepted as AcceptedRows, RowLogId, RowLogPosition};
@@ -176,6 +176,17 @@ impl Request {
                 | Request::RemoveMember { .. }
                 | Request::TakeBack(_)
                 | Request::SendLog(_)
+        )
+    }
+
+    /// Whether the request says which of this node's standby and replica nodes are in sync.
+    pub(crate) fn reports_followers(&self) -> bool {
+        matches!(
+            self,
+            Request::Propose(
+                MetadataCommand::Replicas { command: ReplicaCommand::NoteSync { .. }, .. }
+                    | MetadataCommand::Standby { command: StandbyCommand::NoteSync { .. }, .. }
+            )
         )
     }
 

@@ -9,6 +9,9 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use cluster::NodeId;
+use cluster::lease::LEAST_VOTERS;
+use cluster::metadata::LogVersion;
+use cluster::standby_sync::DISCONNECT_TIMEOUT;
 use tokio::time::{sleep, timeout};
 
 use super::Member;
@@ -75,6 +78,15 @@ impl Member {
     /// Whether this node and the voters that have called it lately are a majority.
     pub(super) fn is_called_by_majority(&self) -> bool {
         2 * self.quiet_voters().len() < self.members().voter_ids().count()
+    }
+
+    /// Whether no peer has called since a follower that counts as lost now may have lost its connection. The fault may
+    /// be this node's then, and it needs that follower to fail over. Members of release 0.2.0 need not call a leader.
+    pub(super) fn may_be_unreachable(&self) -> bool {
+        let is_recent = |calls: &Calls| calls.any.elapsed() < DISCONNECT_TIMEOUT / 2;
+        self.members().voter_ids().count() >= LEAST_VOTERS
+            && self.applied.borrow().metadata.version() >= LogVersion(3)
+            && !self.calls.lock().unwrap_or_else(PoisonError::into_inner).values().any(is_recent)
     }
 
     fn calls_of(&self, node: NodeId) -> Option<Calls> {

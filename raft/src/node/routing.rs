@@ -49,6 +49,7 @@ impl Member {
             metrics.borrow_and_update();
             self.check_running()?;
             let attempt = match self.leader() {
+                _ if request.reports_followers() && self.may_be_unreachable() => Attempt::Again,
                 Some((node, _)) if node == self.identity.node_id => {
                     match self.lead(request.clone(), deadline).await {
                         Ok(response) => return Ok(response),

@@ -16,35 +16,50 @@ fn cluster_of(nodes: u16) -> anyhow::Result<TestCluster> {
     Ok(cluster)
 }
 
-/// Has the proxy of each node of `to` refuse the nodes `from`, until `victim` has failed over and a row of it is written.
-fn fails_over(cluster: &TestCluster, from: &[u16], to: &[u16], victim: u16) -> anyhow::Result<()> {
+/// Has `cut(true)` hold until `victim` has failed over and a row of it is written, and then heals with `cut(false)`.
+fn fails_over(cluster: &TestCluster, victim: u16, cut: impl Fn(bool)) -> anyhow::Result<()> {
     let key = keys_on_node(cluster, T, victim)?[0];
-    to.iter().for_each(|node| cluster.proxy(*node).refuse_nodes(from));
+    cut(true);
     let two = cluster.session(2)?;
     until_failed_over(&two, victim)?;
     eventually("the promoted replica is written", BOUND, || {
         two.run(&format!("UPDATE {T} SET v = 1 WHERE id = {key}")).map(Some)
     })?;
-    to.iter().for_each(|node| cluster.proxy(*node).refuse_nodes(&[]));
+    cut(false);
     all_is_well(cluster)?;
     ensure_changed(&cluster.session(victim)?, T, &[key])
 }
 
+/// The victim's replica node loses its stream, too, and has to stay in sync.
+fn fails_over_if_nobody_can_connect(cluster: &TestCluster, victim: u16) -> anyhow::Result<()> {
+    fails_over(cluster, victim, |is_cut| cluster.proxy(victim).refuse(is_cut))
+}
+
 #[test]
 fn a_node_that_nobody_can_connect_to_fails_over() -> anyhow::Result<()> {
-    fails_over(&cluster_of(3)?, &[1, 2], &[3], 3)
+    fails_over_if_nobody_can_connect(&cluster_of(3)?, 3)
+}
+
+#[test]
+fn a_leader_that_nobody_can_connect_to_fails_over() -> anyhow::Result<()> {
+    fails_over_if_nobody_can_connect(&cluster_of(3)?, 1)
 }
 
 #[test]
 fn a_node_that_can_connect_to_nobody_fails_over() -> anyhow::Result<()> {
-    fails_over(&cluster_of(3)?, &[3], &[1, 2], 3)
+    let cluster = cluster_of(3)?;
+    fails_over(&cluster, 3, |is_cut| {
+        for node in [1, 2] {
+            cluster.proxy(node).refuse_nodes(if is_cut { &[3] } else { &[] });
+        }
+    })
 }
 
 #[test]
 fn a_node_without_a_vote_that_nobody_can_connect_to_fails_over() -> anyhow::Result<()> {
     let cluster = cluster_of(4)?;
     ensure!(cluster.superuser(1)?.value("SELECT voters FROM shardman.raft_status")? == "{1,2,3}");
-    fails_over(&cluster, &[1, 2, 3], &[4], 4)
+    fails_over_if_nobody_can_connect(&cluster, 4)
 }
 
 #[test]
