@@ -65,8 +65,8 @@ impl Launcher {
         self.workers.reap();
         let logs: Vec<_> = view.logs.iter().map(|log| log.id).collect();
         progress::retain_slots(&logs);
-        // A node that joins is given the rows of the tables and the position that goes with them.
-        if in_transaction(is_joining)? {
+        // A witness has no tables, and a node that joins is given their rows with the position that goes with them.
+        if !in_transaction(has_tables)? {
             return Ok(());
         }
         for log in logs {
@@ -116,9 +116,9 @@ pub fn forget_logs() -> Result<(), Report> {
     end_all(applier::TYPE).map(|()| progress::retain_slots(&[]))
 }
 
-fn is_joining() -> Result<bool, Report> {
+fn has_tables() -> Result<bool, Report> {
     let (me, registry) = (my_identity()?.node_id, catalog::registry()?);
-    Ok(registry.member(me).is_none_or(|own| !own.is_active && !own.is_down && !own.is_witness))
+    Ok(registry.member(me).is_some_and(|own| own.is_active || own.is_down))
 }
 
 /// Clients that a worker waits for, directly or not, and whether each is idle.

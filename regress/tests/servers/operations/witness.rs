@@ -4,6 +4,7 @@ use anyhow::{Context, ensure};
 use regress::{ORDINARY_ROLE, Session, Shape, TestCluster, eventually, poll_slowly};
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
+use crate::waiting::until;
 
 /// A server that belongs to no cluster yet.
 pub fn plain_server() -> anyhow::Result<TestCluster> {
@@ -31,11 +32,14 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     ensure!(admin.integer(&add)? == id, "it is added twice");
     let stands = format!("SELECT state || ' ' || raft_role FROM shardman.nodes WHERE id = {id}");
     eventually("it votes", BOUND, || Ok((one.value(&stands)? == "witness voter").then_some(())))?;
+    admin.run("SELECT shardman.add_log('l')")?;
     one.run(
         "CREATE TABLE late (id integer PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6);
          CREATE TABLE copied (id integer PRIMARY KEY) WITH (replicated);
+         CREATE TABLE logged (id integer PRIMARY KEY) WITH (replicated, log = 'l');
          INSERT INTO late SELECT generate_series(1, 100); INSERT INTO copied VALUES (1)",
     )?;
+    one.run("INSERT INTO logged VALUES (1)")?;
     let dump = cluster.ctl(&["dump", &witness.superuser_connstr(1)]);
     ensure!(
         dump.is_err_and(|it| it.to_string().contains("connect to an active node")),
@@ -60,6 +64,10 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     let first = [cluster.connstr(1)];
     amid_transfers(&first, || lose(&standby, || cluster.on_node("kill", 2).map(drop)))?;
     ensure!(standby.session()?.integer("SELECT count(*) FROM late")? == 100);
+
+    let appliers =
+        "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'shardman log worker'";
+    ensure!(witness.superuser(1)?.integer(appliers)? == 0, "the witness applies a log");
 
     // Without the witness the two go on, and say what is wrong.
     witness.on_node("stop", 1)?;
@@ -90,6 +98,8 @@ fn with_a_witness_one_of_two_nodes_may_be_lost() -> anyhow::Result<()> {
     let there = witness.session_as(ORDINARY_ROLE, 1)?;
     ensure!(there.integer("SELECT count(*) FROM late")? == 100);
     ensure!(there.integer("SELECT count(*) FROM copied")? == 3);
+    one.run("INSERT INTO logged VALUES (2)")?;
+    until(&there, "count(*) = 2 FROM logged")?;
     admin.value(&format!("SELECT shardman.wait_cmd(shardman.rm_node({id}))"))?;
     poll_slowly("it is none any more", BOUND, || {
         let there = Session::open(&witness.connstr(1))?;
