@@ -23,6 +23,7 @@ use crate::rpc::autonomous::AutonomousConnection;
 use crate::schema_change;
 use crate::tables::sequence::bounds_of;
 use crate::timeouts::RESTORE_QUERY_TIMEOUT;
+use crate::txn::recovery::evict_blockers;
 use crate::txn::sync_commit::wait;
 
 /// The file that names the new cluster and the other nodes, from before it is founded until they have joined.
@@ -153,6 +154,8 @@ fn count_markers_as_applied() -> Result<(), Report> {
     let _acting = ActingAs::owner_of_the_catalogs();
     // The new cluster knows none of this node's followers.
     wait::commit_locally();
+    // The new cluster fails its lost nodes over at once, and would cancel this transaction for the following lock.
+    evict_blockers()?;
     // The queue must not advance between the reads of the markers and of the position.
     Spi::run("LOCK shardman.ddl_done IN EXCLUSIVE MODE")?;
     schema_change::note_position(schema_change::done_here()?)?;

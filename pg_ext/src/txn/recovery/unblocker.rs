@@ -27,7 +27,8 @@ use crate::txn::deadlock::cancel_statement;
 /// The catalogue that serves as the class of marker locks. No other lock may have it: its holder would never be ended.
 const MARKER_CLASS: &CStr = c"replica_source";
 
-/// Marks the current transaction as part of a promotion or return, so that transactions that block it are ended.
+/// Marks the current transaction as part of a promotion, return or restore. Transactions that block it are ended, and it
+/// is not ended for others.
 pub fn evict_blockers() -> Result<(), Report> {
     // The catalogues of 0.1.0 lack the class.
     find_catalog(MARKER_CLASS).map_or(Ok(()), |_| take_marker(0, pg_sys::AccessShareLock))

@@ -565,6 +565,21 @@ fn the_only_survivor_promotes_its_replicas_when_the_cluster_is_restored() -> any
 }
 
 #[test]
+fn a_restore_is_not_canceled_by_the_failover_of_its_lost_nodes() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(4)?;
+    let client = cluster.session(2)?;
+    cluster.on_node("kill", 1)?;
+    cluster.on_node("kill", 3)?;
+    ensure!(client.run("SELECT pg_sleep(60)").is_err(), "the survivor has kept its clients");
+    // Node 2 has the replica of node 1, and promotes it while node 4 is still being admitted.
+    let two = cluster.superuser(2)?;
+    two.run("SELECT shardman.restore_cluster(lost => '{1, 3}')")?;
+    until_failed_over(&two, 1)?;
+    until_failed_over(&two, 3)?;
+    until(&two, &format!("count(*) = 100 FROM {T}"))
+}
+
+#[test]
 fn a_failover_ends_the_transactions_that_block_it() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     create(&one, "u", 3, 0)?;
