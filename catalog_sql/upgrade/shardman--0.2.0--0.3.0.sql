@@ -875,6 +875,21 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
             SELECT z.*, n.raft_role IN ('leader', 'voter') AS votes
             FROM shardman.zones AS z JOIN shardman.nodes AS n ON n.id = z.node_id
             WHERE EXISTS (SELECT FROM shardman.zones WHERE zone IS NOT NULL)),
+        replica AS MATERIALIZED (SELECT * FROM shardman.replicas WHERE in_sync),
+        replicated AS MATERIALIZED (
+            SELECT p.rel, p.part_name, p.node_id, l.replicas
+            FROM shardman.replica_level AS l
+                 -- The oldest table stands for its group.
+                 CROSS JOIN LATERAL (SELECT o.rel FROM shardman.sharded_table AS o
+                                     WHERE o.group_id = l.group_id ORDER BY o.table_id LIMIT 1) AS t
+                 JOIN shardman.parts AS p ON p.rel = t.rel
+            WHERE l.replicas > 0),
+        -- How many replicas of a source each node has. A failover needs one node that has them all.
+        holder AS MATERIALIZED (
+            SELECT r.source, r.node_id, count(*) AS number, (SELECT count(*) FROM replicated WHERE node_id = r.source) AS needed
+            FROM replica AS r JOIN replicated USING (part_name)
+            WHERE r.source NOT IN (SELECT node_id FROM shardman.standbys WHERE in_sync)
+            GROUP BY r.source, r.node_id),
         -- Asked for only if there is a difference.
         definition AS MATERIALIZED (
             SELECT n.node_id AS id, o.key AS object, o.value AS hash
@@ -949,14 +964,17 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
             SELECT 'standbys are in sync', format('that of node %s is not: it takes no place by itself', node_id)
             FROM shardman.standbys WHERE NOT in_sync
             UNION ALL
-            SELECT 'partitions have their replicas', format('%s of %s: %s of %s are there', p.part_name, p.rel, count(r.node_id), l.replicas)
-            FROM shardman.replica_level AS l
-                 -- The oldest table stands for its group.
-                 CROSS JOIN LATERAL (SELECT o.rel FROM shardman.sharded_table AS o
-                                     WHERE o.group_id = l.group_id ORDER BY o.table_id LIMIT 1) AS t
-                 JOIN shardman.parts AS p ON p.rel = t.rel
-                 LEFT JOIN shardman.replicas AS r ON r.part_name = p.part_name AND r.in_sync
-            GROUP BY p.part_name, p.rel, l.replicas HAVING count(r.node_id) < l.replicas
+            SELECT 'partitions have their replicas', format('%s of %s: %s of %s are there', p.part_name, p.rel, count(r.node_id), p.replicas)
+            FROM replicated AS p LEFT JOIN replica AS r ON r.part_name = p.part_name
+            GROUP BY p.part_name, p.rel, p.replicas HAVING count(r.node_id) < p.replicas
+            UNION ALL
+            SELECT 'partitions have their replicas',
+                   format('node %s cannot fail over: its replicas are spread over nodes %s', source, string_agg(node_id::text, ', ' ORDER BY node_id))
+            FROM holder GROUP BY source, needed HAVING max(number) < needed AND sum(number) >= needed
+            UNION ALL
+            SELECT 'loss of a zone is survived', format('no one node outside of zone "%s" has all replicas of node %s', z.zone, z.node_id)
+            FROM zone AS z JOIN holder AS h ON h.source = z.node_id JOIN zone AS o ON o.node_id = h.node_id AND o.zone <> z.zone
+            GROUP BY z.node_id, z.zone, needed HAVING max(number) < needed AND sum(number) >= needed
             UNION ALL
             SELECT 'loss of a zone is survived', format('node %s has no zone', node_id) FROM zone WHERE zone IS NULL
             UNION ALL
@@ -969,8 +987,7 @@ CREATE OR REPLACE FUNCTION shardman.health() RETURNS TABLE ("check" text, ok boo
             FROM zone AS z JOIN shardman.parts AS p ON p.node_id = z.node_id
             WHERE z.zone IS NOT NULL
               AND NOT EXISTS (SELECT FROM shardman.standbys AS s WHERE s.node_id = z.node_id AND s.in_sync AND z.standby_zone <> z.zone)
-              AND p.part_name NOT IN (SELECT r.part_name FROM shardman.replicas AS r JOIN zone AS o ON o.node_id = r.node_id
-                                      WHERE r.in_sync AND o.zone <> z.zone)
+              AND p.part_name NOT IN (SELECT r.part_name FROM replica AS r JOIN zone AS o ON o.node_id = r.node_id WHERE o.zone <> z.zone)
             GROUP BY z.node_id, z.zone
             UNION ALL
             -- A node with a standby in sync does not fail over to its replicas.

@@ -368,8 +368,8 @@ fn replicas_of_a_node_stay_together_after_another_has_joined() -> anyhow::Result
     Ok(())
 }
 
-/// Kills node 3, which has one replica on each other node, and checks that its failover waits. `one_lags` takes
-/// the replica on node 2 out of sync first.
+/// Kills node 3, which has one replica on each other node, and checks that `health()` has warned of that and that its
+/// failover waits. `one_lags` takes the replica on node 2 out of sync first.
 fn fail_with_scattered_replicas(one_lags: bool) -> anyhow::Result<TestCluster> {
     let cluster = TestCluster::up(3)?;
     let (one, two) = (cluster.session(1)?, cluster.session(2)?);
@@ -385,6 +385,18 @@ fn fail_with_scattered_replicas(one_lags: bool) -> anyhow::Result<TestCluster> {
     // Node 1 would bring the replicas together.
     let launcher = pause(&cluster.superuser(1)?, "backend_type = 'shardman job launcher'")?;
     cluster.superuser(2)?.run(&format!("SELECT shardman.set_replevel('{T}', 1)"))?;
+    let admin = cluster.superuser(2)?;
+    admin.run("SELECT shardman.set_zone(id, 'zone ' || id) FROM generate_series(1, 3) AS id")?;
+    assert_eq!(
+        admin.value("SELECT string_agg(detail, '; ' ORDER BY \"check\") FROM shardman.health() WHERE NOT ok")?
+            .split("; ")
+            .filter(|it| it.contains("node 3"))
+            .collect::<Vec<_>>(),
+        [
+            "no one node outside of zone \"zone 3\" has all replicas of node 3",
+            "node 3 cannot fail over: its replicas are spread over nodes 1, 2"
+        ]
+    );
     let mut sender = Vec::new();
     if one_lags {
         sender = pause(&cluster.superuser(3)?, "application_name LIKE 'shardman_replica_2%'")?;
