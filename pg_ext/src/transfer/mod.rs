@@ -35,7 +35,7 @@ pub use publications::{drop_emptied_publications, drop_publication, has_publicat
 pub use settings::set_apply_settings;
 pub use slots::{create_slot, drop_slot, flush_wal, lock_leftovers, wait_for_running_transactions};
 pub use spool::Spool;
-pub use table::make_like_parent;
+pub use table::{align_settings, make_like_parent};
 pub use throttle::Throttle;
 
 /// A condition on `pg_class AS c`: whether the table may have been truncated since the snapshot of the query. That

@@ -1,4 +1,4 @@
-//! The table of a copy, empty and like its parent.
+//! The table of a copy: creates it like its parent, and aligns its settings.
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, subpart_statement};
@@ -9,7 +9,7 @@ use super::checks;
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
 use crate::catalog::tablespaces::tablespace_clause;
-use crate::partitions::lookup::{Leaf, owner_of, role_name};
+use crate::partitions::lookup::{Leaf, owner_of, role_name, with_subpartitions};
 use crate::partitions::schema_rights::SchemaRights;
 
 /// Creates the empty copy of a leaf in `schema`. It has no indexes unless the LIKE options in `more` include them.
@@ -46,14 +46,41 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         }
         rights.give_back()?;
     }
-    let settings = query::get_one::<Vec<String>>(
-        "SELECT array_agg(format('ALTER COLUMN %I SET STATISTICS %s', attname, attstattarget))
-         FROM pg_attribute WHERE attrelid = $1 AND attnum > 0
-           AND NOT attisdropped AND attstattarget >= 0",
-        &[leaf.parent.into()],
+    find_by_name(schema, &leaf.name).map_or(Ok(()), |copy| align_statistics_targets(leaf, copy))
+}
+
+/// Gives a copy and its ranges the storage parameters and statistics targets that their table has now. A change of
+/// these does not reach copies, since its lock lets writers go on.
+pub fn align_settings(leaf: &Leaf, copy: pg_sys::Oid) -> Result<(), Report> {
+    let tables = query::select::<(String, Option<String>)>(
+        "SELECT c.oid::regclass::text,
+                (SELECT string_agg(name, ', ')
+                 FROM (SELECT quote_ident(option_name) FROM pg_options_to_table(c.reloptions)
+                       UNION ALL
+                       SELECT 'toast.' || quote_ident(option_name) FROM pg_options_to_table(t.reloptions)) AS o(name))
+         FROM pg_class AS c LEFT JOIN pg_class AS t ON t.oid = c.reltoastrelid
+         WHERE c.oid = ANY ($1) AND c.relkind = 'r'",
+        &[with_subpartitions(vec![copy])?.into()],
     )?;
-    if let Some(settings) = settings {
-        Spi::run(&format!("ALTER TABLE {name} {}", settings.join(", ")))?;
+    for (table, present) in tables {
+        if let Some(present) = present {
+            Spi::run(&format!("ALTER TABLE {table} RESET ({present})"))?;
+        }
+        if !leaf.options.is_empty() {
+            Spi::run(&format!("ALTER TABLE {table} SET ({})", leaf.options.join(", ")))?;
+        }
     }
-    Ok(())
+    align_statistics_targets(leaf, copy)
+}
+
+fn align_statistics_targets(leaf: &Leaf, copy: pg_sys::Oid) -> Result<(), Report> {
+    let changes = query::select::<String>(
+        "SELECT format('ALTER TABLE %s ALTER COLUMN %I SET STATISTICS %s', own.attrelid::regclass, attname,
+                       coalesce(wanted.attstattarget, -1))
+         FROM pg_attribute AS wanted JOIN pg_attribute AS own USING (attname)
+         WHERE wanted.attrelid = $1 AND own.attrelid = $2 AND own.attnum > 0 AND NOT own.attisdropped
+           AND coalesce(own.attstattarget, -1) <> coalesce(wanted.attstattarget, -1)",
+        &[leaf.parent.into(), copy.into()],
+    )?;
+    changes.iter().try_for_each(|sql| Ok(Spi::run(sql)?))
 }

@@ -25,7 +25,7 @@ use crate::partitions::flip::Flip;
 use crate::partitions::lookup::{Leaf, leaves, lock_all, owner_of, role_name, with_subpartitions};
 use crate::partitions::row_triggers::RowTriggers;
 use crate::schema_change;
-use crate::transfer::{Bound, set_schema};
+use crate::transfer::{Bound, align_settings, set_schema};
 use crate::txn::recovery;
 
 /// Carries out a command. The DDL lock of this node is held.
@@ -213,6 +213,7 @@ pub fn make_local(leaf: &Leaf, copies: &str) -> Result<(), Report> {
     let owner = role_name(owner_of(leaf.parent)?);
     Spi::run(&format!("ALTER TABLE {table} OWNER TO {owner}"))?;
     ranges::align_owners()?;
+    align_settings(leaf, oid)?;
     bound.attach(oid)
 }
 

@@ -104,6 +104,32 @@ fn replicas_change_with_their_tables_and_take_over_afterwards() -> anyhow::Resul
 }
 
 #[test]
+fn a_promoted_replica_has_the_storage_parameters_and_statistics_targets_of_its_table()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (one, two) = (cluster.session(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE t (id int PRIMARY KEY, \"V v\" text) WITH (distributed_by = 'id', num_parts = 2, replicas = 1,
+             parallel_workers = 3, toast.autovacuum_enabled = false)",
+    )?;
+    have_replicas(&[&one, &two])?;
+    one.run(
+        "ALTER TABLE t SET (fillfactor = 55), RESET (parallel_workers, toast.autovacuum_enabled);
+         ALTER TABLE t ALTER \"V v\" SET STATISTICS 7",
+    )?;
+    cluster
+        .superuser(1)?
+        .run("SELECT shardman.wait_cmd(shardman.drain_node(2, promote => true))")?;
+    let settings = one.value(
+        "SELECT string_agg(concat(c.reloptions, t.reloptions, a.attstattarget), ' ')
+         FROM pg_class AS c JOIN pg_class AS t ON t.oid = c.reltoastrelid JOIN pg_attribute AS a ON a.attrelid = c.oid
+         WHERE c.relnamespace = 'shardman_data'::regnamespace AND a.attname = 'V v'",
+    )?;
+    assert_eq!(settings, "{fillfactor=55}7 {fillfactor=55}7");
+    Ok(())
+}
+
+#[test]
 fn replicas_get_the_old_rows_first_or_are_rebuilt() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     let (source, holder) = (cluster.session(1)?, cluster.session(2)?);
