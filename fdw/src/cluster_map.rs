@@ -230,6 +230,11 @@ pub trait ClusterMap: Sync {
     /// Records that this transaction uses a node. Called for each statement.
     fn note_use(&self, _node: NodeId) {}
 
+    /// Whether the transaction has changed the schema without a node, which counts as unreachable from then on.
+    fn lacks_schema_change(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// The `generation` of [`ClusterMap::endpoint`], asked for each statement.
     fn generation(&self, node: NodeId) -> Result<u64, Report> {
         self.endpoint(node).map(|endpoint| endpoint.generation)

@@ -103,6 +103,20 @@ pub fn generation(target: Target) -> Result<u64, Error> {
     }
 }
 
+/// Fails as a connection does if the target lacks a change of the schema that this transaction has made.
+pub fn check_schema(target: Target) -> Result<(), Error> {
+    match (target, cluster_map::map()) {
+        (Target::Node(node), Some(map)) if map.lacks_schema_change(node) => {
+            Err(Error::CouldNotConnect {
+                node: map.endpoint(node)?.name,
+                reason: "The node was away when this transaction changed the schema.".to_owned(),
+                error: None,
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Looks up how a target is reached.
 pub fn destination(target: Target) -> Result<Destination, Error> {
     match target {

@@ -106,6 +106,7 @@ fn needs_opening(slot: &Rc<Slot>) -> Result<Option<Destination>, Error> {
         return session.check_usable().map(|()| None);
     }
     let generation = opening::generation(slot.target)?;
+    opening::check_schema(slot.target)?;
     if let Some(mut session) = slot.try_lease()? {
         if session.generation == generation && session.connection.check_alive() {
             return Ok(None);

@@ -160,6 +160,10 @@ impl ClusterMap for Catalogs {
         coordinator::number_for(node)
     }
 
+    fn lacks_schema_change(&self, node: NodeId) -> bool {
+        schema_change::has_left_out(node)
+    }
+
     fn generation(&self, node: NodeId) -> Result<u64, Report> {
         check_missed_locks(node)?;
         let registry = registry()?;

@@ -24,7 +24,9 @@ pub use applied::{done_here, note_position, wait_for};
 pub use decision::{at_subtransaction, at_transaction, may_roll_back_prepared, prepared_under};
 pub use lock::{CheckAfterWait, check_after_wait, lock_ddl, recheck_after_wait};
 pub use other_work::{note_other_work, note_query, note_utility};
-pub use participants::{missing_members, need_every_member, present, send_to_all_while};
+pub use participants::{
+    has_left_out, missing_members, need_every_member, present, send_to_all_while,
+};
 pub use receive::begin;
 pub use sql::is_replaying;
 pub use token::is_wanted;

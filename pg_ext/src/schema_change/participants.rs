@@ -132,6 +132,14 @@ pub fn missing_members() -> Result<Vec<NodeId>, Report> {
     Ok(missing)
 }
 
+/// Whether the transaction has changed the schema without a node. That may be reachable again, with the old schema.
+pub fn has_left_out(node: NodeId) -> bool {
+    let is_missing = |missing: &Vec<NodeId>| missing.contains(&node);
+    transaction::with(|change| {
+        change.has_begun() && change.missing.as_ref().is_some_and(is_missing)
+    }) == Some(true)
+}
+
 fn node_missing(member: Option<&Member>, node: NodeId) -> Report {
     let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
     Report::new(

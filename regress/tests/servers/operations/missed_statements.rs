@@ -45,6 +45,15 @@ fn the_holder_of_a_table_lock_cannot_use_a_node_that_lacks_it() -> anyhow::Resul
     admin.run("ROLLBACK; BEGIN; LOCK t IN EXCLUSIVE MODE; TABLE t; COMMIT")
 }
 
+#[test]
+fn a_transaction_cannot_use_a_node_that_lacks_its_change_of_the_schema() -> anyhow::Result<()> {
+    let (cluster, admin) = without_third_node()?;
+    admin
+        .run("BEGIN; CREATE TABLE u (id int) WITH (distributed_by = 'id', colocate_with = 't')")?;
+    cluster.on_node("start", 3)?;
+    are_refused(&admin, &[("TABLE u", "08001")])
+}
+
 /// Runs `sql` on node 1, where it waits for a lock on `t`, or for advisory lock 1, until node 3 is down.
 fn while_third_node_goes_down(
     cluster: &TestCluster,
