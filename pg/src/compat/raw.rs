@@ -262,6 +262,7 @@ as_in_the_bindings! {
     fn get_rel_relispartition(relation: Oid) -> bool;
     fn get_relname_relid(name: *const c_char, namespace: Oid) -> Oid;
     fn geterrcode() -> c_int;
+    fn geterrposition() -> c_int;
     fn GetTransactionSnapshot() -> Snapshot;
     fn heap_copytuple(row: HeapTuple) -> HeapTuple;
     fn heap_form_minimal_tuple(

@@ -17,6 +17,7 @@ use pg::{Report, clock, session, syscache, wait};
 use pgrx::prelude::*;
 use raft::{RaftError, Request};
 
+use super::backend_slot::my_backend_slot;
 use super::identity::my_identity_if_any;
 use super::session_kind::{is_known_user_session, is_node_session};
 use super::{log_client, unconfirmed_commits};
@@ -106,10 +107,14 @@ pub fn wait_for_names() {
     }
 }
 
-/// Whether a name that is not found may have been created while this node was down or unreachable. For a client's own
-/// session; raises nothing and reads no catalogue.
-pub fn may_lack_names() -> bool {
-    is_known_user_session() && !is_own_work() && (serving() != Serving::Yes || has_lost_lease())
+/// Whether a name that is not found may have been created while this node was down or unreachable. In a session of
+/// another node only a name in the statement's text counts: that node acts on other errors, as of COMMIT PREPARED.
+/// Raises nothing and reads no catalogue.
+pub fn may_lack_names(is_in_text: bool) -> bool {
+    let has_coordinator =
+        || my_backend_slot().is_some_and(|slot| slot.serves(session::process_id()).is_some());
+    (serving() != Serving::Yes || has_lost_lease())
+        && ((is_known_user_session() && !is_own_work()) || (is_in_text && has_coordinator()))
 }
 
 /// Whether what runs is a client's own statement, and no work of the extension for it.

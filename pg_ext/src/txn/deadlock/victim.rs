@@ -125,7 +125,7 @@ pub unsafe fn rewrite_cancel_error() {
     // SAFETY: a report is open, and the setters copy their arguments.
     unsafe {
         let code = raw::geterrcode();
-        if NOT_FOUND.contains(&code) && serving::may_lack_names() {
+        if NOT_FOUND.contains(&code) && serving::may_lack_names(raw::geterrposition() > 0) {
             raw::errcode(SERIALIZATION);
             raw::errdetail_internal(
                 c"This node has not applied all changes of the schema yet.".as_ptr(),

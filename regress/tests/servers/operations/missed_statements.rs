@@ -54,6 +54,19 @@ fn a_transaction_cannot_use_a_node_that_lacks_its_change_of_the_schema() -> anyh
     are_refused(&admin, &[("TABLE u", "08001")])
 }
 
+#[test]
+fn a_column_that_a_returning_node_lacks_is_a_transient_error() -> anyhow::Result<()> {
+    let (cluster, admin) = with_table()?;
+    // This table keeps node 3 from applying the first change.
+    cluster.superuser(3)?.run("CREATE TABLE u (own int)")?;
+    cluster.on_node("kill", 3)?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    admin.run("CREATE TABLE u (id int) WITH (distributed_by = 'id', colocate_with = 't')")?;
+    admin.run("ALTER TABLE t ADD v int")?;
+    cluster.on_node("start", 3)?;
+    are_refused(&admin, &[("SELECT sum(v) FROM t", "40001"), ("SELECT nothing FROM t", "42703")])
+}
+
 /// Runs `sql` on node 1, where it waits for a lock on `t`, or for advisory lock 1, until node 3 is down.
 fn while_third_node_goes_down(
     cluster: &TestCluster,
