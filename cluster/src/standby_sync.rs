@@ -12,6 +12,9 @@ use crate::digits::parse_digits;
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node continues without a disconnected follower after this time.
 pub const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node continues without a silent follower whose own node is marked down after this time. The failover of that node
+/// commits here, and would otherwise wait for it.
+const DOWN_TIMEOUT: Duration = Duration::from_millis(200);
 /// A follower that lacks more than this many bytes of WAL catches up before commits wait for it.
 const MAX_LAG: u64 = 16 * 1024 * 1024;
 
@@ -37,6 +40,8 @@ pub struct Follower<'a> {
     pub is_wanted: bool,
     /// Whether the log calls it in sync.
     pub is_in_sync: bool,
+    /// Whether it is a node that the log has marked down.
+    pub is_down: bool,
     /// Whether something else about the follower has to be reported to the log.
     pub has_news: bool,
     /// Whether commits have waited for it since a moment that this server remembers, and where its
@@ -52,7 +57,11 @@ pub struct Follower<'a> {
 
 impl Follower<'_> {
     fn is_lost(&self) -> bool {
-        let timeout = if self.flushed.is_some() { SILENCE_TIMEOUT } else { DISCONNECT_TIMEOUT };
+        let timeout = match self.flushed {
+            _ if self.is_down => DOWN_TIMEOUT,
+            Some(_) => SILENCE_TIMEOUT,
+            None => DISCONNECT_TIMEOUT,
+        };
         !self.is_wanted || self.silent > timeout
     }
 }
@@ -156,6 +165,7 @@ mod tests {
         name: "s",
         is_wanted: true,
         is_in_sync: false,
+        is_down: false,
         has_news: false,
         waits_since: None,
         flushed: Some(1000),
@@ -201,6 +211,14 @@ mod tests {
         assert_eq!(next_step(&open), noted("s", false));
         assert_eq!(step("", &[Follower { is_in_sync: true, ..lost }]), noted("s", false));
         assert_eq!(step("", &[lost]), Step::Wait);
+    }
+
+    #[test]
+    fn commits_hardly_wait_for_a_node_that_is_marked_down() {
+        let slow = Follower { silent: Duration::from_millis(500), ..SYNCED };
+        assert_eq!(step(OURS, &[slow]), Step::Wait);
+        assert_eq!(step(OURS, &[Follower { is_down: true, ..slow }]), noted("s", false));
+        assert_eq!(step(OURS, &[Follower { is_down: true, ..SYNCED }]), Step::Wait, "it has all");
     }
 
     #[test]
@@ -274,6 +292,7 @@ mod tests {
                 name: "a",
                 is_wanted: false,
                 is_in_sync: false,
+                is_down: false,
                 has_news: false,
                 waits_since: Some(1),
                 flushed: Some(5),

@@ -38,6 +38,8 @@ pub struct Listed<'a> {
     /// As in [`Follower`].
     pub is_in_sync: bool,
     /// As in [`Follower`].
+    pub is_down: bool,
+    /// As in [`Follower`].
     pub flushed: Option<u64>,
     /// Whether it is connected, and commits wait for it.
     pub is_waited_for: bool,
@@ -93,7 +95,7 @@ impl Supervisor {
         self.seen.retain(|name, _| listed.iter().any(|it| it.name == name));
         let written_before = std::mem::replace(&mut self.written, written);
         let observe = |listed: &Listed<'a>| {
-            let Listed { name, is_wanted, is_in_sync, flushed, is_waited_for } = *listed;
+            let Listed { name, is_wanted, is_in_sync, is_down, flushed, is_waited_for } = *listed;
             let new = SeenBefore { waits_since: None, confirmed: now };
             let before = self.seen.entry(name.to_owned()).or_insert(new);
             if flushed.is_some_and(|flushed| flushed >= written_before) {
@@ -104,6 +106,7 @@ impl Supervisor {
                 name,
                 is_wanted,
                 is_in_sync,
+                is_down,
                 has_news: false,
                 waits_since: before.waits_since,
                 flushed,
@@ -171,6 +174,7 @@ mod tests {
                 name: "a",
                 is_wanted: true,
                 is_in_sync: true,
+                is_down: false,
                 flushed,
                 is_waited_for: true,
             };

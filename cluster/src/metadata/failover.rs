@@ -154,7 +154,8 @@ impl Metadata {
         source.filter(|_| !self.is_given_up(id)).map(RemovalObstacle::FailoverOf)
     }
 
-    fn is_down(&self, id: NodeId) -> bool {
+    /// Whether a node is marked down.
+    pub fn is_down(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|member| member.state == NodeState::Down)
     }
 

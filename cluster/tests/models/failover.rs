@@ -300,6 +300,7 @@ impl Protocol {
             is_wanted: true,
             is_in_sync: world.copy.is_in_sync()
                 && (is_streaming || self.has(Safeguard::ReportBeforeRelease)),
+            is_down: false,
             has_news: false,
             waits_since: world.waits_since,
             flushed: is_streaming.then_some(world.is_received.into()),

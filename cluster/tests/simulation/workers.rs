@@ -195,6 +195,7 @@ fn lease(process: &Process) -> Lease {
 fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId]) -> Step {
     let for_decisions = with_former_followers(&process.decision_followers(), in_sync);
     let is_kept = |id: &NodeId| *id == STANDBY || for_decisions.contains(id);
+    let applied = process.applied();
     let (now, node) = (process.now(), process.node());
     let ids = node.disk.streams.keys().chain(in_sync);
     let names: BTreeMap<_, _> = ids.map(|id| (*id, id.to_string())).collect();
@@ -205,6 +206,7 @@ fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId])
             name: String::as_str(name),
             is_wanted: stream.is_some_and(|it| !it.partitions.is_empty() || is_kept(id)),
             is_in_sync: in_sync.contains(id),
+            is_down: applied.metadata.is_down(*id),
             flushed: flushed.map(|(flushed, _)| flushed as u64),
             is_waited_for: flushed.is_some() && node.disk.named.contains(id),
         }

@@ -10,6 +10,7 @@ use cluster::metadata::{
 };
 use cluster::standby_sync::{Step, may_be_leased};
 use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
+use fdw::Phase;
 use pg::transaction::in_transaction;
 use pg::{Report, compat, query, wal};
 use pgrx::prelude::*;
@@ -19,7 +20,7 @@ use crate::ha::replicas::{self, name_of, replica_node_of};
 use crate::node::identity::my_identity_if_any;
 use crate::node::session_kind::NODE_ROLE;
 use crate::node::worker::LastError;
-use crate::node::{incarnation, log_client, serving, unconfirmed_commits};
+use crate::node::{incarnation, log_client, outages, serving, unconfirmed_commits};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::timeouts::{
@@ -301,7 +302,8 @@ fn with_stream((name, is_wanted, is_in_sync): (&str, bool, bool)) -> Result<List
         }
         _ => (None, false),
     };
-    Ok(Listed { name, is_wanted, is_in_sync, flushed, is_waited_for })
+    let is_down = replica_node_of(name).is_some_and(|it| outages::latest(it).phase != Phase::Over);
+    Ok(Listed { name, is_wanted, is_in_sync, is_down, flushed, is_waited_for })
 }
 
 fn disconnect(name: &str) -> Result<(), Report> {
