@@ -21,7 +21,8 @@ fn a_table_may_be_truncated_while_a_colocated_one_is_copied() -> anyhow::Result<
     )?;
     let part = "FROM shardman.parts WHERE rel = 'a'::regclass AND node_id = 2";
     let job = admin.integer(&format!("SELECT shardman.move_part(part_name, 1) {part}"))?;
-    until(&admin, "bytes_copied > 0 FROM shardman.stat_progress_move")?;
+    // The view of moves counts bytes as soon as the empty tables exist, before the source is locked.
+    until(&admin, "count(*) = 1 FROM pg_stat_progress_copy")?;
     admin.run("UPDATE b SET v = 'changed'")?;
     let truncating = cluster.superuser(2)?;
     let truncating = thread::spawn(move || truncating.run("TRUNCATE b; INSERT INTO b TABLE a"));
