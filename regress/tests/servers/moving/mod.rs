@@ -219,7 +219,7 @@ fn a_reload_changes_the_rate_of_a_running_copy() -> anyhow::Result<()> {
     )?;
     let job = admin
         .integer("SELECT shardman.move_part(part_name, 1) FROM shardman.parts WHERE node_id = 2")?;
-    until(&admin, "bytes_copied > 0 FROM shardman.stat_progress_move")?;
+    until(&admin, "count(*) = 1 FROM pg_stat_progress_copy")?;
     admin.run("ALTER SYSTEM SET shardman.move_rate = 0")?;
     admin.run("SELECT pg_reload_conf()")?;
     assert_eq!(admin.value(&format!("SELECT shardman.wait_cmd({job})"))?, "success");
