@@ -44,6 +44,10 @@ unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
         coordinator::after_triggers((*statement).estate);
         triggers::end_statement();
         unique::end_statement((*(*statement).estate).es_query_cxt);
+        // COMMIT closes portals without a snapshot, after deferred triggers have fired. Their changes are flushed next.
+        if !pg_sys::ActiveSnapshotSet() {
+            return;
+        }
         if unique::has_pending_changes() {
             pg::callback(|| Ok(unique::flush_statement()?));
         }

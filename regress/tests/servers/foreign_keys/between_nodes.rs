@@ -701,3 +701,22 @@ fn a_cascade_is_one_although_the_catalogues_change_meanwhile() -> anyhow::Result
          CREATE TRIGGER churn AFTER UPDATE ON p FOR EACH ROW EXECUTE FUNCTION churn()",
     )
 }
+
+#[test]
+fn deferred_keys_are_checked_at_a_commit_that_closes_a_cursor() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let client = cluster.session(1)?;
+    client.run(&format!(
+        "CREATE TABLE parent (id int PRIMARY KEY) {OPTIONS};
+         CREATE TABLE child (id int, parent int REFERENCES parent INITIALLY DEFERRED, name int UNIQUE INITIALLY DEFERRED) {OPTIONS};
+         INSERT INTO parent VALUES (1)"
+    ))?;
+    let insert = |values| {
+        format!("BEGIN; DECLARE c CURSOR FOR SELECT 1; INSERT INTO child VALUES {values}; COMMIT")
+    };
+    client.run(&insert("(1, 1, 1)"))?;
+    assert_eq!(client.failure(&insert("(2, 2, 2)"))?.code().code(), "23503");
+    assert_eq!(client.failure(&insert("(2, 1, 1)"))?.code().code(), "23505");
+    assert_eq!(client.integer("SELECT count(*) FROM child")?, 1);
+    Ok(())
+}
