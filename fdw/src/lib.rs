@@ -1,13 +1,15 @@
 //! How a statement reaches partitions on other nodes: the wrapper
 //! `shardman_fdw`, its driver and its remote transactions.
 //!
-//! Folders are layers, each knowing only those below. From above: `node_statement` (one statement per node), `router`
+//! Folders are layers, each knowing only those below. From above: `calls` (functions that run on the node of their key),
+//! `node_statement` (one statement per node), `router`
 //! (statements about one key), `modify`, `scan` and `analyze` (callbacks of foreign tables), `deparse` and `shippable`
 //! (what can be sent, and how), `session` (one remote transaction per backend and endpoint), `row_triggers`, `types`
 //! (values on the wire), `transport` (the wire protocol without blocking), `options`. Errors are returned up to
 //! [`pg::callback`], which raises them.
 
 mod analyze;
+pub mod calls;
 mod cluster_map;
 mod custom_scan;
 mod deparse;
@@ -55,8 +57,8 @@ pub use session::{
     leave_prepared,
 };
 pub use transport::{
-    CHANGED_ROW, CONNECTION_SHORTAGE, ConnectionsLeft, Outage, Phase, end_watch,
-    learn_outages_from, wait_in_kernel, watch,
+    CALL_COMMITS, CALL_DECLINED, CHANGED_ROW, CONNECTION_SHORTAGE, ConnectionsLeft, Outage, Phase,
+    end_watch, learn_outages_from, wait_in_kernel, watch,
 };
 pub use types::{
     TransmissionModes, all_within, base_type, equality_operator, find_inconsistent_hash,

@@ -7,6 +7,19 @@ use crate::compat::raw;
 use crate::error::report::Report;
 use crate::{syscache, transaction};
 
+/// The role of `session_user`.
+#[allow(unsafe_code)]
+pub fn session_user_id() -> Oid {
+    // SAFETY: reads a variable of the backend.
+    unsafe { pg_sys::GetSessionUserId() }
+}
+
+/// Whether the server was built with assertions.
+pub fn has_assertions() -> bool {
+    static IS_ON: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    *IS_ON.get_or_init(|| crate::guc::value_of(c"debug_assertions") == "on")
+}
+
 /// Whether this server is in recovery.
 #[allow(unsafe_code)]
 pub fn is_standby() -> bool {

@@ -58,6 +58,7 @@ pub extern "C-unwind" fn _PG_init() {
         return hooks::install_for_major_upgrade();
     }
     catalog::init();
+    catalog::distributed_functions::init();
     agreement::init();
     effective_user::init();
     secrets::init();

@@ -19,6 +19,7 @@ static DATABASE: GucSetting<Option<CString>> =
     GucSetting::<Option<CString>>::new(Some(c"postgres"));
 static ANALYZE_AFTER_LOAD: GucSetting<bool> = GucSetting::<bool>::new(true);
 static CHECK_PLANS: GucSetting<bool> = GucSetting::<bool>::new(false);
+static ENABLE_DELEGATION: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_NODE_STATEMENTS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_ROUTER: GucSetting<bool> = GucSetting::<bool>::new(true);
 static GLOBAL_ADVISORY_LOCKS: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -93,6 +94,11 @@ pub fn sync_schema() -> bool {
 pub fn database() -> String {
     let setting = DATABASE.get().unwrap_or_default();
     setting.to_string_lossy().into_owned()
+}
+
+/// Whether calls of distributed functions run on the node of their key.
+pub fn enable_delegation() -> bool {
+    ENABLE_DELEGATION.get()
 }
 
 /// Whether each node runs what it can do by itself as one statement.
@@ -254,6 +260,14 @@ pub fn define() {
         c"The same on every node. In other databases shardman does nothing.",
         &DATABASE,
         GucContext::Postmaster,
+        GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"shardman.enable_delegation",
+        c"Enables running the call of a distributed function on the node of its key.",
+        c"Used for calls that are all of their transaction. Other calls, and all with this switched off, run in the client's session.",
+        &ENABLE_DELEGATION,
+        GucContext::Userset,
         GucFlags::default(),
     );
     GucRegistry::define_bool_guc(

@@ -143,6 +143,8 @@ pub const RECONCILER_BUSY_INTERVAL: Duration = Duration::from_millis(300);
 pub const REPLICA_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the checks whether replicas have applied the changes that they have received.
 pub const REPLICA_APPLY_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// For how long a session runs the calls of a function itself after their node has declined one.
+pub const DECLINED_CALL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval of a node's checks whether its standby and its replica nodes are in sync.
 pub const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which a node without standby and replica nodes checks for new ones.

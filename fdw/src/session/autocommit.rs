@@ -27,7 +27,7 @@ use pg::{Error, SqlState, compat, emit, session, transaction};
 use pgrx::pg_sys::{self, NodeTag};
 
 use super::exchange::finish;
-use super::late_cancel::{LateCancel, Unanswered, hold_off_cancel};
+use super::late_cancel::{AtTermination, LateCancel, Unanswered, hold_off_cancel};
 use super::registry::{participants, slots};
 use super::session::{Request, start_time_portal};
 use super::slot::Slot;
@@ -79,6 +79,19 @@ pub unsafe fn is_whole_transaction(estate: *mut pg_sys::EState) -> bool {
             && is_fresh_read_committed()
             && !holds_session_locks()
     }
+}
+
+/// Whether `plan`, which may be a utility statement, is all of a transaction that could run on another node instead.
+///
+/// # Safety
+/// `plan` is about to run.
+pub unsafe fn is_unbegun_transaction(plan: *mut pg_sys::PlannedStmt) -> bool {
+    transaction::xid_if_any() == pg_sys::InvalidTransactionId
+        && is_fresh_read_committed()
+        && !transaction::is_read_only()
+        && !holds_session_locks()
+        // SAFETY: `plan` is only compared.
+        && unsafe { is_sole_client_statement(plan) }
 }
 
 /// Whether the running statement only reads, locks no rows, and is its
@@ -208,7 +221,7 @@ impl Slot {
             let portal = if sends_start_time { start_time_portal() } else { String::new() };
             session.request(&Request { portal: &portal, ..*request }, user.to_u32())?
         };
-        let arrived = self.await_end(ticket);
+        let arrived = self.await_end(ticket, AtTermination::Wait);
         std::mem::forget(unanswered);
         let (notices, name, outcome) = {
             let mut session = self.lease()?;

@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pg::Error;
-use pg::interrupts::check_for_interrupts;
 
 use super::exchange::collect_within;
 use super::opening::{self, Login};
@@ -25,13 +24,7 @@ impl AutonomousConnection {
     /// a timeout the connection is unusable.
     pub fn open(login: Login, timeout: Option<Duration>) -> Result<AutonomousConnection, Error> {
         let (is_node_role, watched) = (login.has_credential, login.watched);
-        let mut attempt = opening::to_login(login, timeout).start()?;
-        let mut session = loop {
-            match attempt.advance(0)? {
-                Some(session) => break session,
-                None => check_for_interrupts(),
-            }
-        };
+        let mut session = opening::to_login(login, timeout).open_once(0)?;
         session.connection.set_node(watched);
         // Never looked up by its target: the slot is not in the registry.
         let slot = Slot::new(Target::Node(cluster::NodeId(0)));

@@ -13,7 +13,7 @@ use pgrx::{PgSqlErrorCode, pg_sys};
 
 use super::Target;
 use super::exchange::{collect, collect_until, finish};
-use super::late_cancel::{LateCancel, Unanswered, hold_off_cancel};
+use super::late_cancel::{AtTermination, LateCancel, Unanswered, hold_off_cancel};
 use super::session::Session;
 use super::slot::Slot;
 use crate::cluster_map::{self, Ended, PreparedParticipant};
@@ -80,7 +80,7 @@ impl Coordinator for ThisBackend {
         let Sent { ticket, sql, .. } = self.send(slot, Request::Commit).await?;
         // Deferred checks may wait there for any time, and the locks on other nodes have to outlast them.
         let unanswered = Unanswered(slot);
-        let arrived = slot.await_end(ticket);
+        let arrived = slot.await_end(ticket, AtTermination::Wait);
         std::mem::forget(unanswered);
         let (notices, name, outcome) = {
             let mut session = slot.lease()?;

@@ -10,7 +10,7 @@ use pg::interrupts::check_for_interrupts;
 use pg::privileges::are_rows_hidden;
 use pg::{Error, RemoteError, Report, SqlState, emit, transaction};
 
-use super::properties::{TriggerOrders, opening_statement};
+use super::properties::{TriggerOrders, Work, opening_statement};
 use super::slot::Lease;
 use super::{OutputStyle, Request, Session, Slot, Target, registry};
 use crate::transport::{Interrupts, Reply, Stop, Ticket};
@@ -48,7 +48,7 @@ impl Slot {
                     are_fired_here: map.coordinator_fires_all_triggers(),
                     postponed_for: map.postponing_statement(node),
                 };
-                Ok(opening_statement(style, triggers)?)
+                Ok(opening_statement(style, Work::Parts(triggers))?)
             }
             _ => Ok("".into()),
         }

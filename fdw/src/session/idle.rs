@@ -14,6 +14,7 @@ use pg::{Error, compat};
 use pgrx::GucSetting;
 use tls::Goodbye;
 
+use super::Target;
 use super::registry::slots;
 use crate::transport::{ConnectionsLeft, end_watch};
 
@@ -85,7 +86,9 @@ pub fn transaction_ended() -> Result<(), Error> {
         if is_stale || !is_kept || left != ConnectionsLeft::Many {
             begin_use();
             match left {
-                ConnectionsLeft::Few => session.release_to_pool(),
+                ConnectionsLeft::Few if matches!(slot.target, Target::Node(_)) => {
+                    session.release_to_pool()
+                }
                 _ => session.discard(),
             }
             continue;

@@ -13,7 +13,7 @@ use pg::interrupts::check_for_interrupts;
 use pgrx::pg_sys;
 
 use super::slot::Slot;
-use crate::transport::{Interrupts, Stop, Ticket, cancel_until};
+use crate::transport::{Interrupts, Stop, Ticket, cancel_until, request_cancel};
 
 /// The timeout for the reply to a cancelled statement, after which the outcome is unknown.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +25,15 @@ pub enum LateCancel {
     Discard,
     /// The request stays pending, since a procedure may go on after its COMMIT.
     Keep,
+}
+
+/// What a wait for a request that commits does when this backend is to be terminated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum AtTermination {
+    /// Cancel the request and wait for its answer.
+    Wait,
+    /// Cancel it and close the connection, since a procedure could catch the cancel and go on.
+    Disconnect,
 }
 
 thread_local! {
@@ -57,7 +66,11 @@ impl Slot {
     /// Waits for the answer. A cancel is passed on and the answer waited for,
     /// because only that tells whether the transaction was committed.
     #[allow(unsafe_code)]
-    pub(super) fn await_end(self: &Rc<Slot>, ticket: Ticket) -> Result<(), String> {
+    pub(super) fn await_end(
+        self: &Rc<Slot>,
+        ticket: Ticket,
+        at_termination: AtTermination,
+    ) -> Result<(), String> {
         let gone = |e: Error| ErrorFields::from(e).message();
         let mut is_cancelled = false;
         loop {
@@ -82,6 +95,18 @@ impl Slot {
                     let reason = "the server did not answer in time";
                     self.lease().map_err(gone)?.connection.give_up(reason);
                     return Err(reason.to_string());
+                }
+                // SAFETY: the flag is a `sig_atomic_t` variable of this process.
+                Stop::Interrupted
+                    if at_termination == AtTermination::Disconnect
+                        && unsafe { pg_sys::ProcDiePending } != 0 =>
+                {
+                    let (reason, mut session) =
+                        ("this session is being terminated", self.lease().map_err(gone)?);
+                    let key = session.connection.cancel_key();
+                    session.connection.shut_down(reason);
+                    request_cancel(&key, Instant::now() + CANCEL_TIMEOUT);
+                    return Err(reason.to_owned());
                 }
                 // SAFETY: both flags are `sig_atomic_t` variables of this process.
                 Stop::Interrupted

@@ -4,6 +4,7 @@
 mod api;
 mod autocommit;
 mod callbacks;
+mod calls;
 mod commit;
 mod connection;
 mod coordinator;
@@ -35,9 +36,12 @@ pub use api::{
 };
 pub use autocommit::LookingAhead;
 pub(crate) use autocommit::{
-    Autocommit, belongs_to_cursor, is_whole_transaction, reads_alone, reads_committed,
+    Autocommit, belongs_to_cursor, is_unbegun_transaction, is_whole_transaction, reads_alone,
+    reads_committed,
 };
 pub use callbacks::{at_subtransaction, at_transaction, init};
+pub(crate) use calls::{Delegated, delegate};
+pub use calls::{declined_call, may_be_owed_to_session};
 pub use commit::leave_prepared;
 pub use connection::AutonomousConnection;
 pub use copy_out::CopyOut;
@@ -49,7 +53,7 @@ pub use opening::Login;
 pub use pool::close_unwanted_sessions;
 pub(crate) use properties::OutputStyle;
 pub use properties::{
-    COORDINATOR_FIRES_TRIGGERS, OWN_STYLES, POSTPONING_STATEMENT, UNCHECKED_SETTINGS,
+    COORDINATOR_FIRES_TRIGGERS, FOR_CALLS, OWN_STYLES, POSTPONING_STATEMENT, UNCHECKED_SETTINGS,
 };
 pub(crate) use registry::{acquire, announce, open_announced, slots};
 pub use registry::{node_participants, take_lost_nodes};

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster::NodeId;
 use cluster::environment::{self, OLDEST_MAJOR, Setting};
+use pg::interrupts::check_for_interrupts;
 use pg::strings::text_of;
 use pg::{Error, Report, SqlState};
 use pgrx::{PgSqlErrorCode, pg_sys};
@@ -98,7 +99,7 @@ pub struct Attempt {
 /// What the generation of [`destination`] would be.
 pub fn generation(target: Target) -> Result<u64, Error> {
     match (target, cluster_map::map()) {
-        (Target::Node(node), Some(map)) => Ok(map.generation(node)?),
+        (Target::Node(node) | Target::Calls(node), Some(map)) => Ok(map.generation(node)?),
         _ => destination(target).map(|destination| destination.generation),
     }
 }
@@ -120,7 +121,7 @@ pub fn check_schema(target: Target) -> Result<(), Error> {
 /// Looks up how a target is reached.
 pub fn destination(target: Target) -> Result<Destination, Error> {
     match target {
-        Target::Node(node) => {
+        Target::Node(node) | Target::Calls(node) => {
             let map = known_map()?;
             to_node(map, map.endpoint(node)?)
         }
@@ -268,6 +269,17 @@ impl Destination {
     /// Whether sessions with this destination can be pooled.
     pub fn can_be_shared(&self) -> bool {
         self.node.is_some()
+    }
+
+    /// Opens a new session, with one attempt.
+    pub fn open_once(self, id: u64) -> Result<Session, Error> {
+        let mut attempt = self.start()?;
+        loop {
+            match attempt.advance(id)? {
+                Some(session) => return Ok(session),
+                None => check_for_interrupts(),
+            }
+        }
     }
 
     /// How long the destination's host may be silent.

@@ -40,6 +40,40 @@ pub const UNCHECKED_SETTINGS: &CStr = c"shardman_client.unchecked";
 /// Sent among the settings: the session's own values of those that [`OutputStyle::Exact`] replaces, as `name=value;…`.
 pub const OWN_STYLES: &CStr = c"shardman_client.styles";
 
+/// Follows user and search path in the properties of a call session. The session user comes next.
+pub const FOR_CALLS: &str = "calls";
+
+/// What a node session works on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    /// Parts of this session's transactions.
+    Parts(TriggerOrders),
+    /// Delegated calls, for which the node is the coordinator.
+    Calls { session_user: pg_sys::Oid },
+}
+
+impl Work {
+    fn is_calls(self) -> bool {
+        matches!(self, Work::Calls { .. })
+    }
+
+    /// The words after user and search path.
+    fn words(self) -> String {
+        match self {
+            Work::Parts(_) => "'stays'".to_owned(),
+            Work::Calls { session_user } => {
+                format!("'{FOR_CALLS}', {}", quote(&role_name(session_user)))
+            }
+        }
+    }
+
+    /// The settings that say more about the work.
+    fn settings(self) -> impl Iterator<Item = (&'static CStr, Vec<u8>)> {
+        let orders = if let Work::Parts(orders) = self { Some(orders) } else { None };
+        orders.into_iter().flat_map(TriggerOrders::settings)
+    }
+}
+
 /// The output styles for returned values of types that travel as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutputStyle {
@@ -89,6 +123,23 @@ const NEVER_FORWARDED: [&CStr; 34] = [
     c"enable_partitionwise_join",
 ];
 
+/// Settings that a call session always gets, besides this extension's, since it parses, plans and reports in the place of
+/// the client's session.
+const FORWARDED_FOR_CALLS: [&CStr; 12] = [
+    c"client_min_messages",
+    c"default_text_search_config",
+    c"enable_partitionwise_aggregate",
+    c"enable_partitionwise_join",
+    c"gin_fuzzy_search_limit",
+    c"lc_numeric",
+    c"lc_time",
+    c"row_security",
+    c"session_replication_role",
+    c"synchronous_commit",
+    c"timezone_abbreviations",
+    c"transform_null_equals",
+];
+
 /// Settings that are forwarded whatever their source, because servers may be configured differently.
 const ALWAYS_FORWARDED: [&CStr; 9] = [
     c"DateStyle",
@@ -110,20 +161,23 @@ struct Forwarded {
     user: pg_sys::Oid,
     path: Box<CStr>,
     settings: Vec<(Variable, Value)>,
-    triggers: TriggerOrders,
+    work: Work,
     command: Rc<str>,
     /// The variant of `command` for [`OutputStyle::Exact`].
     exact: Rc<str>,
 }
 
-/// The variables of [`NEVER_FORWARDED`] and [`ALWAYS_FORWARDED`].
+/// The variables of [`NEVER_FORWARDED`], [`ALWAYS_FORWARDED`] and [`FORWARDED_FOR_CALLS`].
+#[derive(Default)]
 struct Exceptions {
     never_forwarded: Vec<Variable>,
     always_forwarded: Vec<Variable>,
+    for_calls: Vec<Variable>,
 }
 
 thread_local! {
-    static LAST: RefCell<Option<Forwarded>> = const { RefCell::new(None) };
+    /// For parts of transactions, and for calls.
+    static LAST: RefCell<[Option<Forwarded>; 2]> = const { RefCell::new([None, None]) };
     static EXCEPTIONS: OnceCell<Exceptions> = const { OnceCell::new() };
     /// Whether a role has changed, and may have been renamed, since `LAST` was built.
     static IS_STALE: Cell<bool> = const { Cell::new(false) };
@@ -149,7 +203,7 @@ unsafe extern "C-unwind" fn at_change_of_roles(_arg: pg_sys::Datum, _cache: i32,
 /// path, so that functions find there what they find here; then the names and values
 /// of all that this session has set. Values are texts, to be set as they are. All of it
 /// stays in force there for transactions to come, until one fails.
-pub fn opening_statement(style: OutputStyle, triggers: TriggerOrders) -> Result<Rc<str>, Report> {
+pub fn opening_statement(style: OutputStyle, work: Work) -> Result<Rc<str>, Report> {
     // SAFETY: the setting's variable is a valid C string, which lives on while it is compared and copied here.
     let (user, path) =
         unsafe { (pg_sys::GetUserId(), CStr::from_ptr(pg_sys::namespace_search_path)) };
@@ -157,23 +211,21 @@ pub fn opening_statement(style: OutputStyle, triggers: TriggerOrders) -> Result<
         LAST.take();
     }
     let known = LAST.with_borrow(|last| {
-        let last = last.as_ref()?;
+        let last = last[usize::from(work.is_calls())].as_ref()?;
         let is_same = last.user == user
-            && last.triggers == triggers
+            && last.work == work
             && *last.path == *path
-            && are_in_force(&last.settings);
+            && are_in_force(&last.settings, work);
         is_same.then(|| last.command_for(style))
     });
     if let Some(command) = known {
         return Ok(command);
     }
-    // SAFETY: the lookup returns a palloc'd C string or raises an error.
-    let name = unsafe { bytes_of(pg_sys::GetUserNameFromId(user, false)) };
-    let settings = in_force();
+    let (name, words, settings) = (role_name(user), work.words(), in_force(work));
     let compose = |style| {
-        let mut command = format!("{}{}, 'stays'", naming(&name), quote(path.to_bytes()));
+        let mut command = format!("{}{}, {words}", naming(&name), quote(path.to_bytes()));
         let own = settings.iter().map(|(it, value)| (it.name(), print(*it, value, style)));
-        for (name, value) in own.chain(triggers.settings()).chain(remarks(&settings, style)) {
+        for (name, value) in own.chain(work.settings()).chain(remarks(&settings, style)) {
             for text in [name.to_bytes(), &value] {
                 command.push_str(", ");
                 command.push_str(&quote(text));
@@ -183,10 +235,15 @@ pub fn opening_statement(style: OutputStyle, triggers: TriggerOrders) -> Result<
     };
     let (command, exact) = (compose(OutputStyle::Session), compose(OutputStyle::Exact));
     let exact = if exact == command { command.clone() } else { exact };
-    let forwarded = Forwarded { user, path: path.into(), settings, triggers, command, exact };
+    let forwarded = Forwarded { user, path: path.into(), settings, work, command, exact };
     let command = forwarded.command_for(style);
-    LAST.set(Some(forwarded));
+    LAST.with_borrow_mut(|last| last[usize::from(work.is_calls())] = Some(forwarded));
     Ok(command)
+}
+
+fn role_name(role: pg_sys::Oid) -> Vec<u8> {
+    // SAFETY: the lookup returns a palloc'd C string or raises an error.
+    unsafe { bytes_of(pg_sys::GetUserNameFromId(role, false)) }
 }
 
 /// How an [`opening_statement`] begins.
@@ -234,9 +291,9 @@ impl Forwarded {
 }
 
 /// What the session has set, in the order of the server's list.
-fn in_force() -> Vec<(Variable, Value)> {
+fn in_force(work: Work) -> Vec<(Variable, Value)> {
     let mut settings = Vec::new();
-    all_forwarded(|variable| {
+    all_forwarded(work, |variable| {
         settings.push((variable, variable.value()));
         true
     });
@@ -244,16 +301,16 @@ fn in_force() -> Vec<(Variable, Value)> {
 }
 
 /// Whether the settings to forward still equal `settings`. This runs for each statement.
-fn are_in_force(settings: &[(Variable, Value)]) -> bool {
+fn are_in_force(settings: &[(Variable, Value)], work: Work) -> bool {
     let mut rest = settings.iter();
     let is_next = |variable: Variable| {
         rest.next().is_some_and(|(known, value)| *known == variable && variable.is(value))
     };
-    all_forwarded(is_next) && rest.next().is_none()
+    all_forwarded(work, is_next) && rest.next().is_none()
 }
 
 /// Calls `see` for each variable that is forwarded to other nodes, until it returns false.
-fn all_forwarded(mut see: impl FnMut(Variable) -> bool) -> bool {
+fn all_forwarded(work: Work, mut see: impl FnMut(Variable) -> bool) -> bool {
     EXCEPTIONS.with(|known| {
         let known = known.get_or_init(find_exceptions);
         variables::all(|variable| {
@@ -265,7 +322,9 @@ fn all_forwarded(mut see: impl FnMut(Variable) -> bool) -> bool {
                     || variable.has_prefix(ALWAYS_FORWARDED_PREFIX)
                     || variable.is_placeholder() && !is_ours(variable)
             };
-            !is_forwarded || see(variable)
+            let is_for_calls =
+                || known.for_calls.contains(&variable) || variable.has_prefix(c"shardman.");
+            !(is_forwarded || work.is_calls() && is_for_calls()) || see(variable)
         })
     })
 }
@@ -280,12 +339,15 @@ fn is_ours(variable: Variable) -> bool {
 }
 
 fn find_exceptions() -> Exceptions {
-    let mut exceptions = Exceptions { never_forwarded: Vec::new(), always_forwarded: Vec::new() };
+    let mut exceptions = Exceptions::default();
     variables::all(|variable| {
         if NEVER_FORWARDED.contains(&variable.name()) {
             exceptions.never_forwarded.push(variable);
         } else if ALWAYS_FORWARDED.contains(&variable.name()) {
             exceptions.always_forwarded.push(variable);
+        }
+        if FORWARDED_FOR_CALLS.contains(&variable.name()) {
+            exceptions.for_calls.push(variable);
         }
         true
     });

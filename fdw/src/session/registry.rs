@@ -75,7 +75,11 @@ pub fn acquire(target: Target) -> Result<Rc<Slot>, Error> {
         if let Some(error) = slot.take_failure() {
             return Err(error);
         }
-        let session = open(&slot, destination)?;
+        let session = match target {
+            // A call can run here instead of waiting for a connection.
+            Target::Calls(_) => destination.open_once(next_id())?,
+            _ => open(&slot, destination)?,
+        };
         slot.put(session);
     }
     Ok(slot)

@@ -10,6 +10,8 @@ use crate::placement::Placement;
 pub enum Target {
     /// A node; the session logs in as the node role.
     Node(NodeId),
+    /// A node, for calls that are delegated to it. The session never takes part in a transaction of this node.
+    Calls(NodeId),
     /// A foreign server, through a user's mapping.
     Server {
         /// Foreign server.

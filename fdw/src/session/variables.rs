@@ -75,6 +75,15 @@ impl Variable {
         unsafe { !(*self.0).stack.is_null() }
     }
 
+    /// Whether the running transaction has set the variable to a value that outlasts its commit.
+    pub fn is_set_for_session(self) -> bool {
+        use pg_sys::GucStackState::{GUC_SET, GUC_SET_LOCAL};
+        // SAFETY: a variable of the server's list, whose stack is null or valid.
+        unsafe {
+            (*self.0).stack.as_ref().is_some_and(|it| matches!(it.state, GUC_SET | GUC_SET_LOCAL))
+        }
+    }
+
     /// Whether the variable has its value only until a function returns.
     pub fn is_saved(self) -> bool {
         // SAFETY: a variable of the server's list, whose stack is null or valid.

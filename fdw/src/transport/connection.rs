@@ -21,6 +21,21 @@ use super::{Address, CancelKey, Interrupts, Reply, RowBuffer, Stop, pool};
 /// session is to be shared, with any other it is to be closed.
 pub const CONNECTION_SHORTAGE: &str = "shardman.is_crowded";
 
+/// The ParameterStatus that a call session reports before each commit of a delegated call.
+pub const CALL_COMMITS: &str = "shardman.call_commits";
+
+/// The ParameterStatus that a call session reports when it declines a call. Its value is what the call needs.
+pub const CALL_DECLINED: &str = "shardman.call_declined";
+
+/// What a call session has reported about a call.
+#[derive(Default)]
+pub struct CallReports {
+    /// Whether [`CALL_COMMITS`] has come.
+    pub may_have_committed: bool,
+    /// The value of [`CALL_DECLINED`].
+    pub declined_for: Option<String>,
+}
+
 /// How many free connections a server has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionsLeft {
@@ -83,6 +98,7 @@ pub struct Connection {
     /// Whether the socket is set up for short blocking reads.
     may_block: bool,
     connections_left: ConnectionsLeft,
+    call_reports: CallReports,
 }
 
 impl Connection {
@@ -113,6 +129,7 @@ impl Connection {
             lost: None,
             has_dropped_writes: false,
             connections_left: ConnectionsLeft::Many,
+            call_reports: CallReports::default(),
         };
         if connection.stream.holds_more() {
             connection.receive();
@@ -169,6 +186,11 @@ impl Connection {
     /// What the server last reported of its free connections.
     pub fn connections_left(&self) -> ConnectionsLeft {
         self.connections_left
+    }
+
+    /// Takes what a call session has reported since the last call of this method.
+    pub fn take_call_reports(&mut self) -> CallReports {
+        std::mem::take(&mut self.call_reports)
     }
 
     /// Where requests are appended, in protocol messages.
@@ -236,6 +258,14 @@ impl Connection {
     /// Marks the connection as lost. The first reason is kept.
     pub fn give_up(&mut self, reason: &str) {
         self.lost.get_or_insert_with(|| reason.to_string());
+    }
+
+    /// Gives the connection up, and lets the server see that at once.
+    #[allow(unsafe_code)]
+    pub fn shut_down(&mut self, reason: &str) {
+        self.give_up(reason);
+        // SAFETY: the socket stays open until the connection is dropped. A failure means that it has ended already.
+        unsafe { libc::shutdown(self.socket_to_watch().0, libc::SHUT_RDWR) };
     }
 
     /// Notices since the last call.
@@ -545,14 +575,17 @@ impl Connection {
                     self.notices.push(RemoteError::read(body.fields())?);
                 }
             }
-            Message::ParameterStatus(body) => {
-                if body.name()? == CONNECTION_SHORTAGE {
+            Message::ParameterStatus(body) => match body.name()? {
+                CONNECTION_SHORTAGE => {
                     self.connections_left = match body.value()? {
                         ConnectionsLeft::FEW => ConnectionsLeft::Few,
                         _ => ConnectionsLeft::HardlyAny,
                     };
                 }
-            }
+                CALL_COMMITS => self.call_reports.may_have_committed = true,
+                CALL_DECLINED => self.call_reports.declined_for = Some(body.value()?.to_owned()),
+                _ => {}
+            },
             Message::NotificationResponse(_) => {}
             Message::ErrorResponse(body) => {
                 let error = RemoteError::read(body.fields())?;

@@ -23,7 +23,10 @@ mod wait;
 pub use address::Address;
 pub use cancel::{CancelKey, cancel_until, request_cancel};
 pub use changes::Changes;
-pub use connection::{CHANGED_ROW, CONNECTION_SHORTAGE, Connection, ConnectionsLeft, Ticket};
+pub use connection::{
+    CALL_COMMITS, CALL_DECLINED, CHANGED_ROW, CONNECTION_SHORTAGE, CallReports, Connection,
+    ConnectionsLeft, Ticket,
+};
 pub use opening::{Opening, OpeningError, Parameters};
 pub use outage::{Outage, Phase, learn_outages_from};
 pub use pool::{LONGEST_NOTE, PoolWait, close_idle, init_pool, take_from_pool};

@@ -272,6 +272,11 @@ pub fn owns_tablespace(tablespace: pg_sys::Oid) -> bool {
     owns(pg_sys::TableSpaceRelationId, tablespace)
 }
 
+/// Whether the current user owns a function or procedure, or has its owner's privileges.
+pub fn owns_function(function: pg_sys::Oid) -> bool {
+    owns(pg_sys::ProcedureRelationId, function)
+}
+
 fn owns(catalog: pg_sys::Oid, object: pg_sys::Oid) -> bool {
     // SAFETY: the lookups take no pointers. From 16 on one function serves all catalogues.
     unsafe {
@@ -283,6 +288,7 @@ fn owns(catalog: pg_sys::Oid, object: pg_sys::Oid) -> bool {
         #[cfg(feature = "pg15")]
         match catalog {
             pg_sys::TableSpaceRelationId => pg_sys::pg_tablespace_ownercheck(object, user),
+            pg_sys::ProcedureRelationId => pg_sys::pg_proc_ownercheck(object, user),
             _ => pg_sys::pg_class_ownercheck(object, user),
         }
         #[cfg(not(feature = "pg15"))]

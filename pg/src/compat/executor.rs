@@ -288,6 +288,16 @@ pub trait RunHook {
 }
 
 impl Run {
+    /// Whether all rows are asked for.
+    pub fn is_to_end(self) -> bool {
+        self.count == 0 && self.direction == pg_sys::ScanDirection::ForwardScanDirection
+    }
+
+    /// The same run, which stops after `count` rows.
+    pub fn up_to(self, count: u64) -> Run {
+        Run { count, ..self }
+    }
+
     /// Calls another hook, or without one the standard function. For frames without destructors.
     ///
     /// # Safety

@@ -21,9 +21,9 @@ pub use clauses::{Clause, Clauses};
 pub use commands::{
     PUBLISHES_GENERATED, changes_enforcement, create_temporary_slot, explain_query,
     hash_partition_spec, identity_sequence, init_eval_plan_qual, is_enforced,
-    keep_generated_values, keep_slot, note_inserted_columns, owns_relation, owns_tablespace,
-    scram_verifier, skip_check_constraints, strategy_of, take_enforcement, take_identity_as_given,
-    truncate, truncate_guarded, was_granted,
+    keep_generated_values, keep_slot, note_inserted_columns, owns_function, owns_relation,
+    owns_tablespace, scram_verifier, skip_check_constraints, strategy_of, take_enforcement,
+    take_identity_as_given, truncate, truncate_guarded, was_granted,
 };
 pub use executor::{
     ALL_INDEXES, Run, RunHook, UpdateIndexes, begin_range_table, compress, fire_before_delete,
@@ -35,7 +35,7 @@ pub use paths::{
     ForeignPath, join_path, members, modify_parent_only, scan_path, strategy, upper_path,
 };
 pub use permissions::{
-    Permissions, add_to_plan, may_use_schema, permissions, permissions_of_running,
+    Permissions, add_to_plan, may_execute, may_use_schema, permissions, permissions_of_running,
     put_range_table_first, take_permissions, take_range_table, user_of_target,
 };
 pub use processes::{
@@ -114,6 +114,9 @@ mod imported {
             even_if_detached: bool,
         ) -> pgrx::pg_sys::Oid;
 
+        #[link_name = "ResetSequenceCaches"]
+        pub fn reset_sequence_caches();
+
         #[link_name = "RegisterTimeout"]
         pub fn register_timeout(id: u32, handler: unsafe extern "C-unwind" fn()) -> u32;
         #[link_name = "enable_timeout_after"]
@@ -147,6 +150,12 @@ mod imported {
         pub fn pq_endmsgread();
         pub fn pq_check_connection() -> bool;
     }
+}
+
+/// Does what DISCARD SEQUENCES does.
+pub fn discard_sequences() {
+    // SAFETY: the function takes no arguments, and only frees a cache of this backend.
+    unsafe { imported::reset_sequence_caches() }
 }
 
 /// The first timeout that an extension may have.

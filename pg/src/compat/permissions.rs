@@ -214,3 +214,19 @@ pub fn may_use_schema(schema: pg_sys::Oid) -> bool {
     };
     result == pg_sys::AclResult::ACLCHECK_OK
 }
+
+/// Whether the current user may call a function or procedure.
+pub fn may_execute(function: pg_sys::Oid) -> bool {
+    let execute = pg_sys::ACL_EXECUTE as pg_sys::AclMode;
+    // SAFETY: the lookups take no pointers. From 16 on one function serves all catalogues.
+    let result = unsafe {
+        let user = pg_sys::GetUserId();
+        #[cfg(feature = "pg15")]
+        {
+            pg_sys::pg_proc_aclcheck(function, user, execute)
+        }
+        #[cfg(not(feature = "pg15"))]
+        pg_sys::object_aclcheck(pg_sys::ProcedureRelationId, function, user, execute)
+    };
+    result == pg_sys::AclResult::ACLCHECK_OK
+}

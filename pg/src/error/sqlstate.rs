@@ -27,6 +27,8 @@ impl SqlState {
     pub const INVALID_PASSWORD: SqlState = SqlState(*b"28P01");
     /// 40001
     pub const SERIALIZATION_FAILURE: SqlState = SqlState(*b"40001");
+    /// 57014: a statement was canceled.
+    pub const QUERY_CANCELED: SqlState = SqlState(*b"57014");
     /// 42P01
     pub const UNDEFINED_TABLE: SqlState = SqlState(*b"42P01");
     /// 53300

@@ -2,6 +2,7 @@
 
 pub mod constraints;
 pub mod database;
+pub mod distributed_functions;
 pub mod distribution_key;
 pub mod enum_keys;
 pub mod event_triggers;

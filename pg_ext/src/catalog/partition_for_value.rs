@@ -1,4 +1,4 @@
-//! Which partition a key belongs to, and `shardman.get_partition_for_value`, which also says where
+//! Which partition a key belongs to, and `shardman.get_partition_for_value` and `shardman.node_of`, which say where
 //! that is.
 #![allow(unsafe_code)]
 
@@ -17,46 +17,91 @@ use super::distribution_key::type_of_key_expression;
 use super::registry::{ShardedTable, registry};
 use super::relation::column_type;
 
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn pg_finfo_get_partition_for_value_wrapper()
--> &'static pg_sys::Pg_finfo_record {
-    const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-    &V1
+/// Exports a function of (regclass, "any", …): no Rust type stands for a value of any type.
+macro_rules! sql_function {
+    ($info:ident, $name:ident, $body:path) => {
+        #[allow(missing_docs)]
+        #[allow(unsafe_code)]
+        #[unsafe(no_mangle)]
+        pub extern "C-unwind" fn $info() -> &'static pg_sys::Pg_finfo_record {
+            const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
+            &V1
+        }
+
+        #[allow(missing_docs)]
+        #[allow(unsafe_code)]
+        #[unsafe(no_mangle)]
+        pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
+            // SAFETY: PostgreSQL passes a valid `call` for the declared signature; this frame has no destructors.
+            unsafe { pg::callback(|| Ok($body(call)?)) }
+        }
+    };
+}
+pub(crate) use sql_function;
+
+sql_function!(
+    pg_finfo_get_partition_for_value_wrapper,
+    get_partition_for_value_wrapper,
+    partition_for_arguments
+);
+sql_function!(pg_finfo_node_of_wrapper, node_of_wrapper, node_of);
+
+/// The sharded table `rel`; an error if it is none.
+pub fn sharded(rel: pg_sys::Oid) -> Result<ShardedTable, Report> {
+    registry()?.table_of(rel).cloned().ok_or_else(|| {
+        Report::new(
+            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
+            format!("{} is not a sharded table", printed_name(rel)),
+        )
+        .hint("Look at shardman.sharded_tables.")
+    })
 }
 
-/// A function of (regclass, VARIADIC "any"): no Rust type stands for values of
-/// any type.
-#[allow(missing_docs)]
-#[unsafe(no_mangle)]
-pub unsafe extern "C-unwind" fn get_partition_for_value_wrapper(
-    call: pg_sys::FunctionCallInfo,
-) -> pg_sys::Datum {
-    // SAFETY: the function manager passes a valid `call`, and this frame has no destructors.
-    unsafe { pg::callback(|| Ok(partition_for_arguments(call)?)) }
-}
+/// A table, and a text for each of its distribution columns.
+type TableAndKey = (pg_sys::Oid, Vec<Option<String>>);
 
-unsafe fn partition_for_arguments(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+/// Reads the arguments `(regclass, VARIADIC "any")`, and makes the result null. `None` if the table is null.
+unsafe fn table_and_key(call: pg_sys::FunctionCallInfo) -> Result<Option<TableAndKey>, Report> {
     // SAFETY: `call` comes from the function manager and has `nargs` arguments.
     unsafe {
         let count = usize::try_from((*call).nargs).unwrap_or(0);
         let arguments = (*call).args.as_slice(count);
         (*call).isnull = true;
         if count == 0 || arguments[0].isnull {
-            return Ok(pg_sys::Datum::from(0));
+            return Ok(None);
         }
         if pg_sys::get_fn_expr_variadic((*call).flinfo) {
             return Err(Report::not_supported("VARIADIC arguments are not supported here")
                 .hint("Give the values one by one."));
         }
-        let rel = pg_sys::Oid::from(arguments[0].value.value() as u32);
-        let known = registry()?;
-        let Some(table) = known.table_of(rel) else { return Ok(pg_sys::Datum::from(0)) };
         let printed = (1..count).map(|at| match arguments[at].isnull {
             true => Ok(None),
             false => Ok(Some(output_text(type_of_argument(call, at)?, arguments[at].value))),
         });
-        let values = typed_arguments(table, &printed.collect::<Result<Vec<_>, Report>>()?)?;
+        let rel = pg_sys::Oid::from(arguments[0].value.value() as u32);
+        Ok(Some((rel, printed.collect::<Result<_, Report>>()?)))
+    }
+}
+
+unsafe fn node_of(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: `call` comes from the function manager.
+    let Some((rel, key)) = (unsafe { table_and_key(call) })? else { return Ok(0.into()) };
+    let table = sharded(rel)?;
+    let partition = usize::from(partition_of_texts(&table, &key)?.0);
+    let node =
+        registry()?.placement(table.group_id).and_then(|nodes| nodes.get(partition).copied());
+    // SAFETY: `call` comes from the function manager.
+    unsafe { (*call).isnull = node.is_none() };
+    Ok(node.map_or(0, |node| node.0).into())
+}
+
+unsafe fn partition_for_arguments(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report> {
+    // SAFETY: `call` comes from the function manager and has `nargs` arguments.
+    unsafe {
+        let Some((rel, key)) = table_and_key(call)? else { return Ok(pg_sys::Datum::from(0)) };
+        let known = registry()?;
+        let Some(table) = known.table_of(rel) else { return Ok(pg_sys::Datum::from(0)) };
+        let values = typed_arguments(table, &key)?;
         let bounds = bounds_of(table)?;
         let query = format!(
             "SELECT ROW(m.node_id, n.nspname, c.relname,
@@ -111,7 +156,14 @@ pub unsafe fn partition_of_key(
             }
         }
     };
-    let values = typed_arguments(table, &printed)?;
+    partition_of_texts(table, &printed)
+}
+
+fn partition_of_texts(
+    table: &ShardedTable,
+    key: &[Option<String>],
+) -> Result<PartitionNumber, Report> {
+    let values = typed_arguments(table, key)?;
     let bounds = bounds_of(table)?;
     let sql = format!(
         "SELECT p.pnum FROM {bounds}

@@ -28,6 +28,8 @@ sql_files! {
     "../../../catalog_sql/schema/advisory.sql" as "advisory" requires ["replicated"];
     "../../../catalog_sql/schema/standbys.sql" as "standbys" requires ["views"];
     "../../../catalog_sql/schema/zones.sql" as "zones" requires ["views"];
+    "../../../catalog_sql/schema/calls.sql" as "calls" requires ["views"];
+    "../../../catalog_sql/schema/routing.sql" as "routing" requires ["views"];
     "../../../catalog_sql/schema/sequences.sql" as "sequences" requires ["views"];
     "../../../catalog_sql/schema/repair.sql" as "repair" requires ["sequences"];
     "../../../catalog_sql/schema/coming_from_servers.sql" as "coming_from_servers" requires ["views"];

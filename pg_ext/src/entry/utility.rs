@@ -1,11 +1,12 @@
 //! Dispatches utility statements to the modules that handle them.
 #![allow(unsafe_code)]
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 
 use cluster::ddl::NodeCommand;
 use cluster::sharding::LEAF_SCHEMA;
 use cluster::txn::GateRequest;
+use fdw::session::FOR_CALLS;
 use pg::guc::with_settings;
 use pg::lists::cells;
 use pg::strings::text_of;
@@ -33,10 +34,10 @@ use crate::ddl::{
     ranges, schemas, tablespace, truncate,
 };
 use crate::node::serving;
-use crate::node::session_kind::is_node_session;
+use crate::node::session_kind::{is_call_session, is_node_session};
 use crate::operations::receive;
 use crate::partitions::created_leaf::CreatedLeaf;
-use crate::rpc::{effective_user, forwarded_time, node_session};
+use crate::rpc::{call_session, effective_user, forwarded_time, node_session};
 use crate::tables::replicated::{self, late_actions};
 use crate::tables::{row_log, sequence};
 use crate::txn::sync_commit::wait;
@@ -376,7 +377,8 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
         if !at_top || (*statement).kind != pg_sys::VariableSetKind::VAR_SET_VALUE {
             return Ok(Step::Pass);
         }
-        if !name.starts_with("shardman.") || !is_node_session() {
+        let names_user_of_calls = is_call_session() && name == node_session::EFFECTIVE_USER;
+        if !name.starts_with("shardman.") || !(is_node_session() || names_user_of_calls) {
             return Ok(Step::Pass);
         }
         let mut strings = cells::<pg_sys::A_Const>((*statement).args)
@@ -388,21 +390,7 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
         let value = strings.next().map(|value| text_of(value)).unwrap_or_default();
         match name.as_str() {
             node_session::EFFECTIVE_USER => {
-                node_session::begin_alone();
-                node_session::act_as(&value)?;
-                effective_user::forget();
-                let mut texts = strings.map(|text| CStr::from_ptr(text).to_owned());
-                if let Some(path) = texts.next() {
-                    if texts.next().is_some_and(|word| word.as_c_str() == c"stays") {
-                        let mut settings = vec![(c"search_path".to_owned(), path)];
-                        while let (Some(name), Some(value)) = (texts.next(), texts.next()) {
-                            settings.push((name, value));
-                        }
-                        effective_user::keep_for_session(&value, settings)?;
-                    } else {
-                        node_session::use_senders_search_path(&path);
-                    }
-                }
+                name_user(&value, strings.map(|text| CStr::from_ptr(text).to_owned()))?;
             }
             node_session::APPLY => {
                 let command = serde_json::from_str::<NodeCommand>(&value).map_err(|error| {
@@ -436,6 +424,25 @@ unsafe fn set(statement: *mut pg_sys::VariableSetStmt, at_top: bool) -> Result<S
         }
         Ok(Step::Done)
     }
+}
+
+/// `SET shardman.effective_user`, with the `texts` that follow the user.
+fn name_user(user: &str, mut texts: impl Iterator<Item = CString>) -> Result<(), Report> {
+    let (path, word) = (texts.next(), texts.next().unwrap_or_default());
+    let session_user = if word.to_bytes() == FOR_CALLS.as_bytes() { texts.next() } else { None };
+    let path_setting = path.iter().map(|path| (c"search_path".to_owned(), path.clone()));
+    let settings = path_setting.chain(std::iter::from_fn(|| texts.next().zip(texts.next())));
+    if let Some(session_user) = session_user {
+        return call_session::act_as(user, &session_user, settings.collect());
+    }
+    node_session::begin_alone();
+    node_session::act_as(user)?;
+    effective_user::forget();
+    if word.as_c_str() == c"stays" {
+        return effective_user::keep_for_session(user, settings.collect());
+    }
+    path.iter().for_each(|path| node_session::use_senders_search_path(path));
+    Ok(())
 }
 
 /// REPEATABLE READ may be in force when BEGIN has run.

@@ -108,6 +108,13 @@ pub fn serve(coordinator: Coordinator) {
     slot.owner.store(session::process_id(), Ordering::Release);
 }
 
+/// Records that this session takes part in no other node's transactions.
+pub fn serve_nobody() {
+    if let Some(slot) = my_backend_slot() {
+        slot.owner.store(0, Ordering::Release);
+    }
+}
+
 /// The node that has opened the session of process `pid`, if one has.
 pub fn served_node(pid: i32) -> Option<NodeId> {
     slot_of_pid(pid)?.serves(pid).map(|coordinator| coordinator.node)

@@ -15,6 +15,7 @@ pub const NODE_ROLE: &CStr = c"shardman_node";
 thread_local! {
     /// Found out once a backend: the authenticated user never changes.
     static IS_NODE_SESSION: Cell<Option<bool>> = const { Cell::new(None) };
+    static IS_CALL_SESSION: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether the client of this backend is another node. Must be called in a
@@ -68,4 +69,16 @@ pub fn is_known_node_session() -> bool {
 /// Whether it has been found out that the client is no node. Raises nothing.
 pub fn is_known_user_session() -> bool {
     IS_NODE_SESSION.get() == Some(false)
+}
+
+/// Turns this node session into one for delegated calls, for good. It counts as a user's session from now on, since it
+/// coordinates its own transactions.
+pub fn become_call_session() {
+    IS_NODE_SESSION.set(Some(false));
+    IS_CALL_SESSION.set(true);
+}
+
+/// Whether this session runs the calls that another node delegates. Raises nothing.
+pub fn is_call_session() -> bool {
+    IS_CALL_SESSION.get()
 }

@@ -1,10 +1,9 @@
 //! The start time of the client's transaction, which the coordinator forwards so that `now()` is the same on all nodes.
 
-use std::cell::OnceCell;
 use std::ffi::CStr;
 
 use fdw::session;
-use pg::guc::value_of;
+use pg::session::has_assertions;
 use pg::transaction::statement_start;
 use pgrx::prelude::*;
 
@@ -31,12 +30,8 @@ pub fn pin_both(now: i64) {
 
 #[allow(unsafe_code)]
 fn pin(transaction: i64, statement: i64) {
-    thread_local! {
-        static HAS_ASSERTIONS: OnceCell<bool> = const { OnceCell::new() };
-    }
-    let is_on = || value_of(c"debug_assertions") == "on";
     // A server built with assertions takes it from parallel workers only.
-    if !HAS_ASSERTIONS.with(|known| *known.get_or_init(is_on)) {
+    if !has_assertions() {
         // SAFETY: sets two variables of the backend, which the next transaction sets again.
         unsafe { pg_sys::SetParallelStartTimestamps(transaction, statement) };
     }

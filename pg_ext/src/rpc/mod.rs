@@ -4,6 +4,7 @@
 pub mod agreement;
 pub mod autonomous;
 pub mod autonomous_pool;
+pub mod call_session;
 pub mod effective_user;
 pub mod forwarded_settings;
 pub mod forwarded_time;

@@ -23,7 +23,7 @@ use crate::timeouts::CLIENT_RECV_TIMEOUT;
 
 /// `SET shardman.effective_user TO 'name'`, or `TO 'name', 'search_path'`, or `TO
 /// 'name', 'search_path', 'stays'` for transactions to come as well, which names and
-/// values of other settings may follow.
+/// values of other settings may follow. `TO 'name', 'search_path', 'calls', 'session user', …` makes a call session.
 pub const EFFECTIVE_USER: &str = "shardman.effective_user";
 /// `SET shardman.apply TO '<NodeCommand as JSON>'`.
 pub const APPLY: &str = "shardman.apply";
@@ -93,31 +93,41 @@ pub fn begin_transaction() {
 /// Has the other node share this session among its clients after the transaction if there are few
 /// connections left, and close it if there are hardly any and that node has others. It knows when
 /// the session is idle; ended from here, a statement that is on its way would fail.
-#[allow(unsafe_code)]
-fn report_connection_shortage() {
+pub fn report_connection_shortage() {
     /// With so many sessions all clients of a node can take turns.
     const ENOUGH: usize = 4;
-    // SAFETY: reads of backend variables, set at its start; guarded calls that compose a
-    // message. It goes out with the next answer.
+    let few = few_connections();
+    if compat::has_connections_left(few) {
+        return;
+    }
+    let is_to_stay =
+        compat::has_connections_left(few / 2) || backend_slot::sessions_of_its_node() <= ENOUGH;
+    report_status(
+        fdw::CONNECTION_SHORTAGE,
+        if is_to_stay { fdw::ConnectionsLeft::FEW } else { "on" },
+    );
+}
+
+/// With fewer free connections than this, the server is near its connection limit.
+#[allow(unsafe_code)]
+pub fn few_connections() -> i32 {
+    // SAFETY: reads a variable that does not change.
+    (unsafe { pg_sys::MaxConnections } / 5).clamp(4, 50)
+}
+
+/// Sends the other node a ParameterStatus, which goes out with the next answer.
+#[allow(unsafe_code)]
+pub fn report_status(name: &str, value: &str) {
+    const PARAMETER_STATUS: c_char = b'S' as c_char;
+    let texts = [name, value].map(|text| CString::new(text).unwrap_or_default());
+    // SAFETY: a read of a backend variable, and guarded calls that compose a message from C strings.
     unsafe {
-        let few = (pg_sys::MaxConnections / 5).clamp(4, 50);
-        if pg_sys::whereToSendOutput != pg_sys::CommandDest::DestRemote
-            || compat::has_connections_left(few)
-        {
+        if pg_sys::whereToSendOutput != pg_sys::CommandDest::DestRemote {
             return;
         }
-        const PARAMETER_STATUS: c_char = b'S' as c_char;
-        let name = CString::new(fdw::CONNECTION_SHORTAGE).unwrap_or_default();
-        let is_to_stay =
-            compat::has_connections_left(few / 2) || backend_slot::sessions_of_its_node() <= ENOUGH;
-        let how = match is_to_stay {
-            true => CString::new(fdw::ConnectionsLeft::FEW).unwrap_or_default(),
-            false => c"on".into(),
-        };
         let mut message = std::mem::zeroed::<pg_sys::StringInfoData>();
         pg_sys::pq_beginmessage(&raw mut message, PARAMETER_STATUS);
-        pg_sys::pq_sendstring(&raw mut message, name.as_ptr());
-        pg_sys::pq_sendstring(&raw mut message, how.as_ptr());
+        texts.iter().for_each(|text| pg_sys::pq_sendstring(&raw mut message, text.as_ptr()));
         pg_sys::pq_endmessage(&raw mut message);
     }
 }

@@ -85,15 +85,25 @@ pub fn objects_everywhere(schema: pg_sys::Oid) -> Result<(), Report> {
         }
         let (defaults, own): (Vec<_>, _) =
             own.into_iter().partition(|it| it.0 == DEFAULT_PRIVILEGES);
-        let needs = read_needs(&own)?;
-        let mut made = with_definitions(&needs);
-        made.extend(&own);
-        made.iter().copied().for_each(lock_definition);
         // Default privileges come last: what is made before has its own privileges.
-        let defaults = describe(&defaults.into_iter().collect(), &[])?;
-        Ok([describe(&made, &needs)?, aligning_steps(&own)?, defaults].concat())
+        Ok([with_dependencies(&own)?, describe(&defaults.into_iter().collect(), &[])?].concat())
     })?;
     provide_elsewhere(objects)
+}
+
+/// Creates a function, with its dependencies, on the nodes that lack it. It is an error if one has another definition.
+pub fn function_everywhere(function: pg_sys::Oid) -> Result<(), Report> {
+    let own = [(pg_sys::ProcedureRelationId.to_u32(), function.to_u32())];
+    provide_elsewhere(with_portable_printing(|| with_dependencies(&own))?)
+}
+
+/// The steps that create the objects `own` after what they need.
+fn with_dependencies(own: &[ObjectAddress]) -> Result<Vec<NeededObject>, Report> {
+    let needs = read_needs(own)?;
+    let mut made = with_definitions(&needs);
+    made.extend(own);
+    made.iter().copied().for_each(lock_definition);
+    Ok([describe(&made, &needs)?, aligning_steps(own)?].concat())
 }
 
 /// Has every node run statements on the extension's catalogues, as part of the current schema change.

@@ -5,6 +5,7 @@ mod names;
 use pg::error_context::set_observer;
 
 use super::coming_from;
+use crate::rpc::call_session;
 use crate::txn::deadlock;
 use crate::txn::sync_commit::catalog_locks;
 
@@ -22,5 +23,6 @@ unsafe fn on_error() {
         catalog_locks::explain_timeout();
         names::rewrite_constraint_names();
         coming_from::add_hint();
+        call_session::note_error();
     }
 }

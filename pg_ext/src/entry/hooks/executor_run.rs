@@ -1,14 +1,18 @@
 //! ExecutorRun_hook: runs the first statement of a transaction again after a failover, instead of failing it.
-//! `txn::failover_wait` decides, and `pg::restart` acts. All functions are frames without destructors.
+//! `txn::failover_wait` decides, and `pg::restart` acts. A query that only calls a function may be delegated.
+//! All functions are frames without destructors.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
 
+use fdw::calls::Call;
 use fdw::session::take_lost_nodes;
 use pg::compat::{Run, RunHook, raw};
 use pg::restart::Restart;
 use pgrx::prelude::*;
 
+use super::calls;
+use crate::rpc::call_session::{self, MOST_ROWS};
 use crate::txn::failover_wait::{self, Cause, Wait, catch_curable, may_repeat};
 use crate::txn::{deadlock, statement_snapshot};
 
@@ -54,7 +58,24 @@ unsafe fn attempt(run: Run) {
         if failover_wait::has_postponed(run.statement) {
             pg::callback(|| failover_wait::take_postponed(run.statement));
         }
-        run.call(PREVIOUS);
+        if !run.is_to_end()
+            || !statement_snapshot::is_the_portals(&*run.statement)
+            || call_session::is_calling()
+        {
+            return run.call(PREVIOUS);
+        }
+        if calls::before_top_level(Call::of_query(run.statement)) {
+            return;
+        }
+        if !call_session::is_calling() {
+            return run.call(PREVIOUS);
+        }
+        run.up_to(MOST_ROWS + 1).call(PREVIOUS);
+        if (*(*run.statement).estate).es_processed > MOST_ROWS {
+            pg::callback(|| {
+                Err(call_session::decline(&format!("more than {MOST_ROWS} rows")).into())
+            })
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use pgrx::prelude::*;
 
 use super::{action_depth, check_plans, guarded, partition_check, row_requests, sender_triggers};
 use crate::node::serving;
-use crate::rpc::{effective_user, forwarded_time};
+use crate::rpc::{call_session, effective_user, forwarded_time};
 use crate::schema_change;
 use crate::tables::references::moving_actions;
 use crate::tables::replicated::{self, late_actions};
@@ -40,6 +40,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         if forwarded_time::has_forwarded_start() {
             guarded(forwarded_time::use_forwarded_start);
+        }
+        if call_session::is_calling() {
+            pg::callback(|| Ok(call_session::check_tables((*statement).plannedstmt)?));
         }
         if advisory::is_check_due() {
             pg::callback(|| Ok(advisory::check_locks()?));

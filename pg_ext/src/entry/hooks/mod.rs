@@ -10,6 +10,7 @@
 mod action_depth;
 mod analyze;
 mod builtin_names;
+mod calls;
 mod changed_names;
 mod check_plans;
 mod copy;

@@ -8,7 +8,7 @@ use std::ffi::{c_int, c_void};
 use pg::{Report, strings};
 use pgrx::prelude::*;
 
-use super::{guarded, users_functions};
+use super::{calls, guarded, users_functions};
 use crate::catalog::{ActingAs, database};
 use crate::ddl;
 use crate::node::serving;
@@ -45,6 +45,7 @@ unsafe extern "C-unwind" fn object_access(
             guarded(serving::wait_for_names);
         }
         if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE {
+            calls::before_function(object);
             if ActingAs::has_rights_of_extension() {
                 pg::callback(|| Ok(users_functions::before_lookup(object)?));
             } else if effective_user::is_to_be_resumed() {

@@ -4,15 +4,17 @@
 use std::ffi::c_char;
 use std::ptr;
 
+use fdw::calls::Call;
 use fdw::node_statement;
 use pg::compat::raw;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
-use super::{changed_names, copy, guarded, truncate};
+use super::{calls, changed_names, copy, guarded, truncate};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::ddl::{self, Finish, Reach, Received, Step};
 use crate::entry::utility;
+use crate::rpc::call_session;
 use crate::tables::references;
 use crate::tables::unique::{self, KeyMaintenance};
 use crate::txn::statement_snapshot::CopySnapshot;
@@ -90,7 +92,16 @@ unsafe extern "C-unwind" fn process_utility(
     // only, so an error may jump over it.
     unsafe {
         let is_begin = is_begin((*pstmt).utilityStmt);
+        if call_session::is_calling() {
+            pg::callback(|| Ok(call_session::check_utility((*pstmt).utilityStmt)?));
+        }
         let decision = before(pstmt, query_string, context);
+        if context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL
+            && let Some(call) = Call::of_utility(pstmt, params, dest)
+            && calls::before_top_level(Some(call))
+        {
+            return;
+        }
         if let Some(received) = decision.received {
             let statement = (*pstmt).utilityStmt;
             match received {

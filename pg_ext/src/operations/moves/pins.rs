@@ -4,11 +4,10 @@ use cluster::jobs::JobKind;
 use cluster::rebalance::{Pin, open_nodes};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::Report;
-use pg::relation::printed_name;
 use pgrx::prelude::*;
 
 use super::sql::submit_campaign;
-use crate::catalog::partition_for_value::partition_of_key;
+use crate::catalog::partition_for_value::{partition_of_key, sharded, sql_function};
 use crate::catalog::registry;
 use crate::ddl::common::placement::pins;
 use crate::partitions::lookup::part_name;
@@ -19,26 +18,6 @@ use crate::schema_change::send::note_everywhere;
 /// The label of a change of pins in the metadata log.
 const LOG_LABEL: &str = "pinned partitions";
 
-/// Functions of (regclass, "any", …): no Rust type stands for a value of any type.
-macro_rules! sql_function {
-    ($info:ident, $name:ident, $body:path) => {
-        #[allow(missing_docs)]
-        #[allow(unsafe_code)]
-        #[unsafe(no_mangle)]
-        pub extern "C-unwind" fn $info() -> &'static pg_sys::Pg_finfo_record {
-            const V1: pg_sys::Pg_finfo_record = pg_sys::Pg_finfo_record { api_version: 1 };
-            &V1
-        }
-
-        #[allow(missing_docs)]
-        #[allow(unsafe_code)]
-        #[unsafe(no_mangle)]
-        pub unsafe extern "C-unwind" fn $name(call: pg_sys::FunctionCallInfo) -> pg_sys::Datum {
-            // SAFETY: PostgreSQL passes a valid `call` for the declared signature; this frame has no destructors.
-            unsafe { pg::callback(|| Ok($body(call)?)) }
-        }
-    };
-}
 sql_function!(pg_finfo_pin_wrapper, pin_wrapper, pin);
 sql_function!(pg_finfo_unpin_wrapper, unpin_wrapper, unpin);
 
@@ -158,13 +137,7 @@ unsafe fn unpin(call: pg_sys::FunctionCallInfo) -> Result<pg_sys::Datum, Report>
 unsafe fn named(call: pg_sys::FunctionCallInfo) -> Result<(TableId, PartitionNumber), Report> {
     // SAFETY: the first argument of `call` is a `regclass` that is not null.
     let rel = unsafe { pg_sys::Oid::from((*call).args.as_slice(1)[0].value.value() as u32) };
-    let Some(table) = registry()?.table_of(rel).cloned() else {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("{} is not a sharded table", printed_name(rel)),
-        )
-        .hint("Look at shardman.sharded_tables."));
-    };
+    let table = sharded(rel)?;
     // SAFETY: the second argument of `call` is a key that is not null.
     let partition = unsafe { partition_of_key(&table, call, 1)? };
     Ok((table.group_id, partition))

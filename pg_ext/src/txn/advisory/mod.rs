@@ -23,6 +23,7 @@ use pgrx::prelude::*;
 
 use crate::catalog::{database, registry};
 use crate::node::{identity, serving};
+use crate::rpc::call_session;
 use crate::rpc::node_session::is_called_by_node;
 use crate::rpc::query::{Argument, RemoteQuery};
 use crate::settings;
@@ -62,6 +63,7 @@ fn take_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
 /// Takes a lock until it is released or the session ends.
 #[pg_extern(sql = false)]
 fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> bool {
+    check_is_own_session();
     let lock = Lock { key, is_pair, is_shared };
     match nodes_for("hold_advisory_lock").or_raise() {
         Some(nodes) => take_for_session(lock, &nodes, waits).or_raise(),
@@ -72,6 +74,7 @@ fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
 /// Releases a session-level lock. Returns false, with a WARNING, if it was not held.
 #[pg_extern(sql = false)]
 fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
+    check_is_own_session();
     let lock = Lock { key, is_pair, is_shared };
     let not_held = || held::release_scheduled().map(|_| lock.release_here());
     held::remove(lock).map_or_else(not_held, held::release).or_raise()
@@ -80,9 +83,17 @@ fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
 #[allow(unsafe_code)]
 #[pg_extern(sql = false)]
 fn release_advisory_locks() {
+    check_is_own_session();
     release_all().or_raise();
     // SAFETY: the function takes no pointer, and `USER_LOCKMETHOD` is a valid lock method.
     unsafe { pg_sys::LockReleaseSession(pg_sys::USER_LOCKMETHOD as u16) }
+}
+
+/// The session-level locks of a call session would not be its client's.
+fn check_is_own_session() {
+    if call_session::is_calling() {
+        call_session::decline("a session-level advisory lock").raise();
+    }
 }
 
 fn take_for_transaction(lock: Lock, nodes: &Nodes, waits: bool) -> Result<bool, Report> {

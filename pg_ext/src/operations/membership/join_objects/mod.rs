@@ -15,6 +15,7 @@ use crate::catalog::objects::{
 };
 use crate::catalog::registry;
 use crate::ddl::common::distributed_schemas::{distributed_schemas, statements_for_joining_node};
+use crate::operations::functions::declarations_for_newcomer;
 use crate::operations::moves::pins_for_newcomer;
 use crate::schema_change::dependencies::{
     DEFAULT_PRIVILEGES, FOREIGN_KEY, Need, always, describe, pairs, read_described, read_needs,
@@ -122,6 +123,7 @@ fn find(lists: &[String], rights: &[String]) -> Result<ForNewcomer, Report> {
     let mut after_tables = describe(&(&made - &early), &needs)?;
     after_tables.push(always("rights of owners", taken_back));
     after_tables.push(always("pinned partitions", pins_for_newcomer()?));
+    after_tables.push(always("distributed functions", declarations_for_newcomer()?));
     for catalog in ACTING {
         let acting = acting.iter().copied().filter(|it| it.0 == catalog).collect();
         after_tables.extend(describe(&acting, &needs)?);
