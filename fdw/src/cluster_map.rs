@@ -139,6 +139,15 @@ pub trait ClusterMap: Sync {
         Ok(())
     }
 
+    /// Looks at a query that the running statement is about to run before its own plan.
+    ///
+    /// # Safety
+    /// `source` is valid and its executor started.
+    #[allow(unsafe_code)]
+    unsafe fn check_source(&self, _source: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+        Ok(())
+    }
+
     /// Whether a sharded table has a [`ClusterMap::range_column`]. Raises errors as a catalogue lookup does.
     fn has_ranges(&self, parent: pg_sys::Oid) -> bool;
 

@@ -14,6 +14,7 @@ mod cluster_map;
 mod custom_scan;
 mod deparse;
 mod explain;
+mod fan_out;
 mod handler;
 mod images;
 mod import;
@@ -37,6 +38,7 @@ use pgrx::pg_sys::ffi;
 pub use cluster_map::{
     ClusterMap, Ended, Endpoint, Family, PreparedParticipant, Reading, UniqueKey, register,
 };
+pub use fan_out::fans_out;
 pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
 pub use modify::{

@@ -22,6 +22,7 @@ static CHECK_PLANS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static ENABLE_DELEGATION: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_NODE_STATEMENTS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_ROUTER: GucSetting<bool> = GucSetting::<bool>::new(true);
+static FAN_OUT: GucSetting<FanOut> = GucSetting::<FanOut>::new(FanOut::Allow);
 static GLOBAL_ADVISORY_LOCKS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static GLOBAL_SNAPSHOT: GucSetting<bool> = GucSetting::<bool>::new(true);
 static GLOBAL_STATEMENT_SNAPSHOT: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -65,6 +66,25 @@ pub enum DefaultDistribution {
     /// The same.
     #[name = c"shard"]
     Shard,
+}
+
+/// What becomes of a statement that is not limited to one partition of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PostgresGucEnum)]
+pub enum FanOut {
+    /// It runs.
+    #[name = c"allow"]
+    Allow,
+    /// It runs, and is written to the server log.
+    #[name = c"log"]
+    Log,
+    /// It fails.
+    #[name = c"error"]
+    Error,
+}
+
+/// What becomes of a statement that is not limited to one partition of a table.
+pub fn fan_out() -> FanOut {
+    FAN_OUT.get()
 }
 
 /// Whether a new table that does not say is sharded by its own key.
@@ -293,6 +313,14 @@ pub fn define() {
         &fdw::node_statement::EXCHANGE,
         GucContext::Userset,
         GucFlags::EXPLAIN,
+    );
+    GucRegistry::define_enum_guc(
+        c"shardman.fan_out",
+        c"Sets what becomes of a statement that is not limited to one partition of a table.",
+        c"allow: it runs; log: it is also written to the server log; error: it fails. It is for finding, in a test run, the statements that get no faster with more nodes.",
+        &FAN_OUT,
+        GucContext::Userset,
+        GucFlags::default(),
     );
     define_global_advisory_locks();
     GucRegistry::define_bool_guc(

@@ -110,6 +110,11 @@ const STATES: &[(&str, &[&str], &str)] = &[
     ),
     ("54000", &["PROGRAM_LIMIT_EXCEEDED"], "There is a fixed limit."),
     (
+        "54001",
+        &["STATEMENT_TOO_COMPLEX"],
+        "A statement [does not scale](../scaling.md#finding-statements-that-do-not-scale).",
+    ),
+    (
         "55000",
         &["OBJECT_NOT_IN_PREREQUISITE_STATE", "WRONG_STATE"],
         "Something has to be done or to happen first.",

@@ -94,6 +94,9 @@ unsafe fn start(node: *mut NodesScan) {
                 Step::Gather { planned } => {
                     let parameters = (*estate).es_param_list_info;
                     let started = nested::start(estate, planned, parameters);
+                    if let Some(map) = crate::cluster_map::map() {
+                        callback(|| Ok(map.check_source(started)?));
+                    }
                     let row = nested::next(estate, started);
                     callback(|| {
                         Running::of(node).gathered(row);

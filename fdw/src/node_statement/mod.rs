@@ -62,6 +62,7 @@ pub use exchange::{
 };
 pub use key_lists::{HashPartition, divide_key_lists};
 pub use own_partitions::{is_marked, mark, parts_of_list, trust};
+pub(crate) use private::has_one_key;
 pub use rewrite::{Rewritten, depend_on, rewrite};
 pub use states::{combine, has_states, mark_as_begun, stop_before_final_functions};
 pub use write::Write;

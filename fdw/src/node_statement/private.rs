@@ -125,6 +125,16 @@ pub struct Fragment {
     pub is_once: bool,
 }
 
+/// Whether a plan node for the nodes has one value of the key, and so goes to one partition.
+///
+/// # Safety
+/// `scan` is such a node.
+pub unsafe fn has_one_key(scan: &pg_sys::CustomScan) -> bool {
+    // SAFETY: the node's list is that of a fragment.
+    let fragment = unsafe { Fragment::from_list(scan.custom_private) };
+    !fragment.key.is_empty() && !fragment.is_list
+}
+
 impl Fragment {
     /// Encodes the fragment for its range table entry, path and plan.
     pub fn to_list(&self) -> *mut List {

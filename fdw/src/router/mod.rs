@@ -60,3 +60,4 @@ pub use equalities::{same_for_all_rows, under_relabelling};
 pub use levels::Levels;
 pub use partition_key::{TextHash, hash_key};
 pub use plan::{Planned, plan};
+pub(crate) use private::runs_for_each_partition;

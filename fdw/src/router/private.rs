@@ -145,3 +145,12 @@ pub unsafe fn move_range_table(scan: *mut pg_sys::CustomScan, offset: i32) {
         (*scan).custom_private = private.to_list();
     }
 }
+
+/// Whether a plan node of the router runs its statement for one partition after another.
+///
+/// # Safety
+/// `scan` is the router's.
+pub unsafe fn runs_for_each_partition(scan: &pg_sys::CustomScan) -> bool {
+    // SAFETY: the router has made the list.
+    !matches!(unsafe { RouterPrivate::from_list(scan.custom_private) }.repetition, Repetition::Once)
+}

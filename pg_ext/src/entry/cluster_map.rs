@@ -112,6 +112,12 @@ impl ClusterMap for Catalogs {
         unsafe { row_moves::watch(part) }
     }
 
+    #[allow(unsafe_code)]
+    unsafe fn check_source(&self, source: *mut pg_sys::QueryDesc) -> Result<(), Report> {
+        // SAFETY: the caller has started the executor.
+        unsafe { super::fan_out::check(source) }
+    }
+
     fn has_ranges(&self, parent: pg_sys::Oid) -> bool {
         ranges::range_column(parent).or_raise().is_some()
     }

@@ -5,6 +5,7 @@ pub mod cluster_map;
 pub mod coming_from;
 pub mod error_rewrite;
 mod exchange;
+mod fan_out;
 pub mod hooks;
 mod key_lists;
 mod leaving_rows;

@@ -38,6 +38,7 @@ mod exact_values;
 mod exchanging;
 mod extension_functions;
 mod failures;
+mod fan_out;
 mod foreign_keys;
 mod fragments;
 mod function_bodies;

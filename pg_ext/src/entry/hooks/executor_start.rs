@@ -9,9 +9,11 @@ use pg::restart::Restart;
 use pgrx::prelude::*;
 
 use super::{action_depth, check_plans, guarded, partition_check, row_requests, sender_triggers};
+use crate::entry::fan_out;
 use crate::node::serving;
 use crate::rpc::{call_session, effective_user, forwarded_time};
 use crate::schema_change;
+use crate::settings::{self, FanOut};
 use crate::tables::references::moving_actions;
 use crate::tables::replicated::{self, late_actions};
 use crate::tables::triggers::postponed::{coordinator, participant};
@@ -129,6 +131,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         if let Some(taken) = taken {
             guarded(|| taken.after_start((*statement).estate));
+        }
+        if is_run && settings::fan_out() != FanOut::Allow {
+            pg::callback(|| Ok(fan_out::check(statement)?));
         }
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::after_start(statement)?));

@@ -10,6 +10,7 @@ mod nodes;
 mod replicated;
 
 use cluster::verification::TABLES;
+use pg::guc::with_settings;
 use pg::relation::printed_name;
 use pg::{OrRaise, Report, transaction};
 use pgrx::pg_sys::Oid;
@@ -38,7 +39,8 @@ fn verify(
     let row = |Finding { check, rel, node, difference, repair }| {
         (check, rel, node.map(|node: cluster::NodeId| node.0 as i32), difference, repair)
     };
-    TableIterator::new(findings(rel, effort).or_raise().into_iter().map(row))
+    let findings = with_settings(&[("shardman.fan_out", "allow")], || findings(rel, effort));
+    TableIterator::new(findings.or_raise().into_iter().map(row))
 }
 
 fn findings(rel: Option<Oid>, effort: Option<f64>) -> Result<Vec<Finding>, Report> {
