@@ -21,16 +21,25 @@ struct Process {
 /// inherits their times when they end.
 pub fn seconds_of(postmasters: &[u32]) -> anyhow::Result<f64> {
     let wanted: HashSet<u32> = postmasters.iter().copied().collect();
-    let entries = fs::read_dir("/proc").context("could not read /proc")?;
-    let ticks: u64 = entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
-        // A process may end while we look; its parent then has its times.
-        .filter_map(|pid| parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?))
+    let ticks: u64 = processes()?
         .filter(|process| wanted.contains(&process.pid) || wanted.contains(&process.parent))
         .map(|process| process.ticks)
         .sum();
     Ok(ticks as f64 / TICKS_PER_SECOND)
+}
+
+/// The process ids of a process's children.
+pub fn children_of(parent: u32) -> anyhow::Result<Vec<u32>> {
+    Ok(processes()?.filter(|process| process.parent == parent).map(|process| process.pid).collect())
+}
+
+fn processes() -> anyhow::Result<impl Iterator<Item = Process>> {
+    let entries = fs::read_dir("/proc").context("could not read /proc")?;
+    Ok(entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
+        // A process may end while we look; its parent then has its times.
+        .filter_map(|pid| parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)))
 }
 
 /// User and system seconds of the programs that this one has started and waited

@@ -17,6 +17,7 @@ mod machine;
 mod markdown;
 mod options;
 mod page;
+mod quota;
 mod report;
 mod reports;
 mod run;

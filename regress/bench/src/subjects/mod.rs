@@ -6,6 +6,7 @@ mod keys;
 mod moves;
 mod replicas;
 mod row_logs;
+mod scale;
 mod schema;
 mod triggers;
 
@@ -19,6 +20,7 @@ pub enum Subject {
     Moves(moves::Options),
     Replicas(replicas::Options),
     RowLogs(row_logs::Options),
+    Scale(scale::Options),
     Schema(schema::Options),
     /// Measures a SELECT over all nodes with and without a global snapshot
     Snapshots(features::Options),
@@ -35,6 +37,7 @@ impl Subject {
             Self::Moves(options) => moves::run(options),
             Self::Replicas(options) => replicas::run(options),
             Self::RowLogs(options) => row_logs::run(options),
+            Self::Scale(options) => scale::run(options),
             Self::Schema(options) => schema::run(options),
             Self::Snapshots(options) => features::snapshots(options),
             Self::Triggers(options) => triggers::run(options),
