@@ -291,15 +291,14 @@ fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_fro
         &victim,
         "count(*) = 2 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%PREPARE%'",
     )?;
-    // The failover fences node 2, and then waits for this worker to end.
-    let receiver = pause(&cluster.superuser(3)?, "backend_type = 'shardman replica worker'")?;
+    let failpoint = Failpoint::arm(&cluster, "failover-fenced")?;
     // Any node may drive the failover, and this leaves it to node 1.
     let _launcher = pause_worker(&cluster.superuser(3)?, "job launcher")?;
     cluster.on_node("kill", 2)?;
     drop(keeper);
     commit.join().expect("no panic")?;
     ensure!(prepared.join().expect("no panic").is_err(), "the commit was acknowledged");
-    until(&cluster.superuser(3)?, &runs("query LIKE 'SELECT shardman.finish_replicas(2,%'"))?;
+    let driver = failpoint.reached()?;
     eventually("writers leave node 2 out", BOUND, || {
         one.run("INSERT INTO r VALUES (1)").map(Some)
     })?;
@@ -311,9 +310,7 @@ fn a_fenced_participant_that_is_back_neither_loses_its_part_nor_keeps_others_fro
 
     // Node 3 needs the replicated table's writer lock to return, and the failover needs node 3. Its driver would lift the
     // fence if it noticed.
-    let driver = pause(&coordinator, "backend_type = 'shardman job worker'")?;
     cluster.on_node("kill", 3)?;
-    drop(receiver);
     until(&coordinator, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
     // Recovery does nothing until node 1's followers have all of its commits.
     one.run(&format!("UPDATE {T} SET v = v WHERE id = {}", keys[0]))?;
