@@ -3,7 +3,7 @@
 
 # The major versions of PostgreSQL that the extension is built for, the newest first.
 readonly PG_MAJORS=(18 17 16 15)
-readonly RUST_MINIMUM=1.95
+readonly RUST_MINIMUM=1.100
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 readonly ROOT

@@ -52,7 +52,7 @@ pub unsafe fn node_calls(
 pub unsafe fn oids_looked_up(node: *mut pg_sys::Node) -> Vec<*mut pg_sys::Node> {
     // SAFETY: the cast follows the tag; the arguments of a call are expressions.
     unsafe {
-        if !pgrx::is_a(node, pg_sys::NodeTag::T_FuncExpr) {
+        if !crate::nodes::is_a(node, pg_sys::NodeTag::T_FuncExpr) {
             return Vec::new();
         }
         let call = &*node.cast::<pg_sys::FuncExpr>();
@@ -103,7 +103,7 @@ pub unsafe fn spell_out_defaults(tree: *mut pg_sys::Node) -> *mut pg_sys::Node {
                     call.funcid.into(),
                 );
                 let declared =
-                    &*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(function);
+                    &*pg_sys::GETSTRUCT!(function).get().cast::<pg_sys::FormData_pg_proc>();
                 // The default of a variadic argument is the whole array.
                 call.funcvariadic |= declared.provariadic != pg_sys::InvalidOid;
                 call.args = pg_sys::expand_function_arguments(

@@ -18,5 +18,5 @@ pub fn interrupts_would_be_processed() -> bool {
 /// Acts on pending interrupts; raises (as a Rust panic, which the border turns
 /// back) if one says so. Call with no lease or borrow held.
 pub fn check_for_interrupts() {
-    pg_sys::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }

@@ -30,7 +30,7 @@ pub unsafe fn spell_out_length_checks(expression: *mut Node) {
     unsafe {
         for call in all_in(expression) {
             let value = pg_sys::strip_implicit_coercions(call.cast());
-            if !pgrx::is_a(value, NodeTag::T_CaseTestExpr) {
+            if !crate::nodes::is_a(value, NodeTag::T_CaseTestExpr) {
                 (*call).funcformat = pg_sys::CoercionForm::COERCE_EXPLICIT_CALL;
             }
         }
@@ -58,10 +58,10 @@ pub unsafe fn is_length_check(node: *mut Node) -> bool {
     // SAFETY: a length coercion is a FuncExpr or an ArrayCoerceExpr, and the third argument of the former, if it has
     // one, says whether the cast is explicit.
     unsafe {
-        pgrx::is_a(node, NodeTag::T_FuncExpr)
+        crate::nodes::is_a(node, NodeTag::T_FuncExpr)
             && pg_sys::exprIsLengthCoercion(node, null_mut())
             && cells::<Node>((*node.cast::<FuncExpr>()).args).nth(2).is_some_and(|is_explicit| {
-                pgrx::is_a(is_explicit, NodeTag::T_Const)
+                crate::nodes::is_a(is_explicit, NodeTag::T_Const)
                     && (*is_explicit.cast::<pg_sys::Const>()).constvalue.value() == 0
             })
     }

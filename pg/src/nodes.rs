@@ -218,3 +218,12 @@ pub unsafe fn relabeled(node: *mut Node) -> Option<*mut Node> {
         }
     }
 }
+
+/// Whether a node has this tag, as `IsA()` says. Null has none.
+///
+/// # Safety
+/// `node` is null or valid.
+pub unsafe fn is_a(node: *const pg_sys::Node, tag: pg_sys::NodeTag) -> bool {
+    // SAFETY: `node` is null or valid.
+    unsafe { pg_sys::PgNode::is_a_ptr(node, tag) }
+}

@@ -1,4 +1,4 @@
-//! Finds relations by name, and their names and owners by OID.
+//! Finds relations by name, their names and owners by OID, and the cache entries of open ones.
 
 use cluster::identifier::quote_identifier;
 use pgrx::prelude::*;
@@ -134,4 +134,11 @@ pub fn set_replica_identity(table: pg_sys::Oid, kind: u8) {
         pg_sys::EventTriggerUndoInhibitCommandCollection();
         pg_sys::CommandCounterIncrement();
     }
+}
+
+/// The entry of an open relation in PostgreSQL's relation cache.
+#[allow(unsafe_code)]
+pub fn entry(relation: &pgrx::PgRelation) -> &pg_sys::RelationData {
+    // SAFETY: the entry stays at its address while the relation is open.
+    unsafe { &*relation.as_ptr() }
 }

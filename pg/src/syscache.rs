@@ -142,8 +142,8 @@ pub fn relation_xmin(rel: Oid) -> Option<pg_sys::TransactionId> {
     // SAFETY: the cache returns null or a tuple that is valid until it is released.
     unsafe {
         let row = pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::RELOID as i32, rel.into());
-        let xmin = pg_sys::htup::HeapTupleHeaderGetXmin(row.as_ref()?.t_data);
+        let xmin = pg_sys::HeapTupleHeaderGetXmin!(row.as_ref()?.t_data).get();
         pg_sys::ReleaseSysCache(row);
-        Some(xmin)
+        Some(xmin.into())
     }
 }

@@ -114,8 +114,8 @@ pub unsafe fn with_generated(
         pg_sys::InitResultRelInfo(&raw mut result, table, 0, null_mut(), 0);
         let copy = pg_sys::tuplestore_begin_heap(false, false, pg_sys::work_mem);
         while let Some(row) = rows.next() {
-            pgrx::check_for_interrupts!();
-            pg_sys::slot_getsomeattrs_int(row, columns.natts);
+            pgrx::check_for_interrupts();
+            pg_sys::slot_getsomeattrs_int(row, columns.len() as i32);
             if generated.iter().all(|at| *(*row).tts_isnull.add(*at)) {
                 compute_generated(estate, &raw mut result, row);
             }

@@ -111,7 +111,7 @@ pub fn newest_version(
         let table = pgrx::PgRelation::with_lock(rel, pg_sys::AccessShareLock as i32);
         let mut tuple = pg_sys::HeapTupleData { t_self: ctid, ..Default::default() };
         loop {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             let (snapshot, mut buffer) = (pg_sys::GetActiveSnapshot(), 0);
             let is_visible =
                 pg_sys::heap_fetch(table.as_ptr(), snapshot, &raw mut tuple, &raw mut buffer, true);

@@ -77,7 +77,7 @@ pub fn pause(event: WaitEvent, time: Duration) {
         pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, time.as_millis() as i64, event.id());
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }
 
 /// Waits for all of `time`, even if the latch is set meanwhile.

@@ -35,6 +35,5 @@ pub use local::{
     encode_request, encode_response, socket_path,
 };
 pub use network::{BoxFuture, PeerAddress, PeerConnection, PeerConnector, PostgresConnector};
-pub use node::release_lease;
 pub use thread::{RaftThread, spawn};
 pub use timing::Timing;

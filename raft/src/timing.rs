@@ -5,13 +5,13 @@ use std::time::Duration;
 /// The timeouts and intervals of the metadata log.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// The interval between the leader's heartbeats, and the timeout for the answer to one.
+    /// The interval between the leader's heartbeats. The answer to one may take twice as long.
     pub heartbeat: Duration,
     /// A voter that has heard no leader for this long stands for election, if a majority would vote for it.
     pub election: Duration,
     /// A voter that has heard a leader refuses all candidates for this long. Shorter than `election`.
     pub leader_lease: Duration,
-    /// The timeout for the answer to a vote request. Between `heartbeat` and `leader_lease`.
+    /// The timeout for a round of pre-votes. Between `heartbeat` and `leader_lease`.
     pub vote: Duration,
     /// The timeout for connecting to a peer and logging in.
     pub connect: Duration,

@@ -1,11 +1,12 @@
 //! openraft's types, filled in. [`cluster::NodeId`] stays outside of openraft:
 //! its conformance suite asks for ids that come from `u64`.
 
-use std::io::Cursor;
+use std::time::Duration;
 
 use cluster::metadata::{MetadataCommand, Outcome};
 use cluster::{LogIndex, NodeId};
-use openraft::BasicNode;
+use openraft::type_config::alias;
+use openraft::{BasicNode, Instant};
 
 openraft::declare_raft_types!(
     /// What the log carries (`D`) and what applying it answers (`R`).
@@ -16,14 +17,16 @@ openraft::declare_raft_types!(
 
 /// A node's id as openraft counts it.
 pub(crate) type RaftNodeId = u64;
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
-pub(crate) type LogId = openraft::LogId<RaftNodeId>;
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
-pub(crate) type StoredMembership = openraft::StoredMembership<RaftNodeId, BasicNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<RaftNodeId, BasicNode>;
-pub(crate) type Snapshot = openraft::Snapshot<TypeConfig>;
-pub(crate) type StorageError = openraft::StorageError<RaftNodeId>;
-pub(crate) type RaftMetrics = openraft::RaftMetrics<RaftNodeId, BasicNode>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
+pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+pub(crate) type Membership = openraft::Membership<RaftNodeId, BasicNode>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+/// Its data is [`cluster::metadata::Decided`] in JSON.
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
+pub(crate) type MetricsReceiver = alias::WatchReceiverOf<TypeConfig, RaftMetrics>;
 
 /// The id under which openraft knows `node`.
 pub(crate) fn raft_id(node: NodeId) -> RaftNodeId {
@@ -40,6 +43,14 @@ pub(crate) fn node_id(id: RaftNodeId) -> NodeId {
 pub(crate) fn voting_leader(metrics: &RaftMetrics) -> Option<RaftNodeId> {
     let votes = |id: &RaftNodeId| metrics.membership_config.voter_ids().any(|voter| voter == *id);
     metrics.current_leader.filter(votes)
+}
+
+/// How long ago a majority has last answered this node as its leader. A single voter is that majority itself.
+pub(crate) fn quorum_silence(metrics: &RaftMetrics) -> Option<Duration> {
+    if metrics.state.is_leader() && metrics.membership_config.voter_ids().eq([metrics.id]) {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|at| at.elapsed())
 }
 
 /// The index that users of this crate see; the membership that `initialize`

@@ -40,7 +40,11 @@ pub fn wait_for_turn() -> anyhow::Result<()> {
     }
     let processors = thread::available_parallelism()?.get();
     let _next = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
-    while RUNNING_TESTS.load(Ordering::Relaxed) >= processors && !has_spare_time(processors)? {}
+    while RUNNING_TESTS.load(Ordering::Relaxed) >= processors {
+        if has_spare_time(processors)? {
+            break;
+        }
+    }
     RUNNING_TESTS.fetch_add(1, Ordering::Relaxed);
     TURN.with(|turn| {
         turn.get_or_init(|| Turn);

@@ -14,9 +14,9 @@ pub fn shardmanctl() -> anyhow::Result<PathBuf> {
     if let Some(named) = std::env::var_os("SHARDMANCTL") {
         return Ok(PathBuf::from(named));
     }
-    // target/debug/deps/test-0123 -> target/debug/shardmanctl
+    // target/debug/build/regress/0123/out/test-0123 -> target/debug/shardmanctl
     let test = std::env::current_exe().context("could not find this program")?;
-    let beside = test.ancestors().skip(1).take(2).map(|dir| dir.join("shardmanctl"));
+    let beside = test.ancestors().skip(1).take(5).map(|dir| dir.join("shardmanctl"));
     if let Some(built) = beside.into_iter().find(|path| path.is_file()) {
         return Ok(built);
     }

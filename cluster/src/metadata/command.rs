@@ -1,5 +1,7 @@
 //! What can be proposed to the metadata log, and what comes of it.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -181,6 +183,13 @@ pub enum MetadataCommand {
         /// The new version; ignored if the log has a later one.
         to: LogVersion,
     },
+}
+
+/// openraft's traces name entries this way. They leave out the content, which may be users' rows.
+impl fmt::Display for MetadataCommand {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a command of the metadata log")
+    }
 }
 
 /// What applying a command answered, the same on every node.

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use pg::lists::cells;
-use pgrx::is_a;
+use pg::nodes::is_a;
 use pgrx::pg_sys::{self, NodeTag};
 
 use crate::session::is_unbegun_transaction;

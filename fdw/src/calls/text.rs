@@ -65,7 +65,7 @@ fn scanned_columns(call: Call) -> Option<(Vec<Vec<u8>>, &'static [u8])> {
         let mut row = null_mut();
         pg_sys::get_expr_result_type(call.expression.cast(), null_mut(), &mut row);
         let column = |entry: *mut pg_sys::TargetEntry| {
-            let is_column = pgrx::is_a((*entry).expr.cast(), NodeTag::T_Var);
+            let is_column = pg::nodes::is_a((*entry).expr.cast(), NodeTag::T_Var);
             let column = is_column.then(|| &*(*entry).expr.cast::<pg_sys::Var>())?;
             let at = usize::try_from(column.varattno - 1).ok()?;
             let name = match row.is_null() {

@@ -27,7 +27,7 @@ unsafe fn show(node: *mut Node, top: *mut Node) -> Step {
     // SAFETY: `node` is part of the caller's own copy; casts follow the tags.
     unsafe {
         // The operand of a simple CASE and the element of an array are not printed at all.
-        if pgrx::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr) {
+        if pg::nodes::is_a(pg_sys::strip_implicit_coercions(node), NodeTag::T_CaseTestExpr) {
             return Step::Skip;
         }
         let show_as = |form: &mut pg_sys::CoercionForm::Type, shown| {

@@ -140,7 +140,7 @@ impl Parameters {
 pub unsafe fn can_be_parameter(node: *mut Node) -> bool {
     // SAFETY: the cast follows the tag.
     let constant =
-        unsafe { pgrx::is_a(node, NodeTag::T_Const).then(|| &*node.cast::<pg_sys::Const>()) };
+        unsafe { pg::nodes::is_a(node, NodeTag::T_Const).then(|| &*node.cast::<pg_sys::Const>()) };
     constant.is_some_and(|it| {
         !it.constisnull
             && matches!(it.constcollid, pg_sys::InvalidOid | pg_sys::DEFAULT_COLLATION_OID)

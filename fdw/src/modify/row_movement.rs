@@ -30,16 +30,12 @@ pub unsafe fn belongs_elsewhere(
     let node = state.node;
     // SAFETY: `node` is checked for null, the relation is open, and `slot` holds the whole new row.
     unsafe {
-        if state.operation != pg_sys::CmdType::CMD_UPDATE
-            || node.is_null()
-            || (*node).rootResultRelInfo == info
-            || !(*(*(*info).ri_RelationDesc).rd_rel).relispartition
-            || !state.fires_triggers && has_row_triggers((*info).ri_TrigDesc)
-            || pg_sys::ExecPartitionCheck(info, slot, (*node).ps.state, false)
-        {
-            return Ok(false);
-        }
-        Ok(true)
+        Ok(state.operation == pg_sys::CmdType::CMD_UPDATE
+            && !node.is_null()
+            && (*node).rootResultRelInfo != info
+            && (*(*(*info).ri_RelationDesc).rd_rel).relispartition
+            && (state.fires_triggers || !has_row_triggers((*info).ri_TrigDesc))
+            && !pg_sys::ExecPartitionCheck(info, slot, (*node).ps.state, false))
     }
 }
 
@@ -173,7 +169,7 @@ pub unsafe fn old_row(
         let packed = (*(*plan_slot).tts_values.add(at)).cast_mut_ptr();
         let header: pg_sys::HeapTupleHeader = raw::pg_detoast_datum(packed).cast();
         let mut row = std::mem::zeroed::<pg_sys::HeapTupleData>();
-        row.t_len = pgrx::varlena::varsize_4b(header.cast()) as u32;
+        row.t_len = pg_sys::VARSIZE!(header).get() as u32;
         row.t_data = header;
         let no_block = pg_sys::BlockIdData { bi_hi: u16::MAX, bi_lo: u16::MAX };
         row.t_self = pg_sys::ItemPointerData { ip_blkid: no_block, ip_posid: 0 };

@@ -24,7 +24,7 @@ pub unsafe fn interchangeable_constants(query: *mut Query) -> Vec<*mut Node> {
     // SAFETY: the cast follows the tag, and a column of this level names an entry of the range table.
     unsafe {
         let constant_of = |condition: *mut Node| {
-            let comparison = pgrx::is_a(condition, NodeTag::T_OpExpr)
+            let comparison = pg::nodes::is_a(condition, NodeTag::T_OpExpr)
                 .then(|| &*condition.cast::<pg_sys::OpExpr>())?;
             let [left, right] = Vec::from_iter(cells::<Node>(comparison.args))[..] else {
                 return None;

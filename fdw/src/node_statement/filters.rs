@@ -53,7 +53,7 @@ unsafe fn equality<'a>(condition: *mut Node) -> Option<([*mut Node; 2], &'a OpEx
     // SAFETY: the cast follows the tag.
     unsafe {
         let comparison =
-            pgrx::is_a(condition, NodeTag::T_OpExpr).then(|| &*condition.cast::<OpExpr>())?;
+            pg::nodes::is_a(condition, NodeTag::T_OpExpr).then(|| &*condition.cast::<OpExpr>())?;
         let [left, right] = Vec::from_iter(cells::<Node>(comparison.args))[..] else { return None };
         pg_sys::op_mergejoinable(comparison.opno, pg_sys::exprType(left))
             .then_some(([left, right], comparison))

@@ -144,7 +144,10 @@ unsafe fn own_operands(any: &ScalarArrayOpExpr, leaf: Oid, index: Oid) -> Option
         let [key] = hash_key(partition.table).ok()?[..] else { return None };
         equates(any.opno, any.inputcollid, &key)?;
         let at = index_column(left)?;
-        let column = (*pgrx::PgRelation::open(index).rd_index).indkey.values.as_slice(at)[at - 1];
+        let column = (*pg::relation::entry(&pgrx::PgRelation::open(index)).rd_index)
+            .indkey
+            .values
+            .as_slice(at)[at - 1];
         if column
             != syscache::column_number(leaf, &syscache::column_name(partition.table, key.attribute))
         {

@@ -61,7 +61,7 @@ impl Cut {
         let (mut cuts, mut rest) = (Vec::new(), numbers);
         while let [first, count, is_in_each_row, length, others @ ..] = rest {
             let (key, next) = others.split_at((3 * *length as usize).min(others.len()));
-            let key = key.chunks_exact(3).map(|part| CutColumn {
+            let key = key.as_chunks::<3>().0.iter().map(|part| CutColumn {
                 column: part[0] as usize,
                 function: pg_sys::Oid::from(part[1] as u32),
                 collation: pg_sys::Oid::from(part[2] as u32),
@@ -197,13 +197,14 @@ impl Fragment {
             let all = parts.next().map(|list| oids(list.cast())).unwrap_or_default();
             let parameters = numbers.get(10..).unwrap_or_default();
             let (functions, tables) = all.split_at((2 * parameters.len()).min(all.len()));
-            let key = functions.chunks_exact(2).zip(parameters).map(|(pair, at)| Key {
+            let key = functions.as_chunks::<2>().0.iter().zip(parameters).map(|(pair, at)| Key {
                 parameter: usize::try_from(*at).ok(),
                 function: pair[0],
                 collation: pair[1],
             });
             let pairs = parts.next().map(|list| ints(list.cast())).unwrap_or_default();
-            let pairs = pairs.chunks_exact(2).map(|pair| (pair[0] as usize, pair[1] as usize));
+            let pairs =
+                pairs.as_chunks::<2>().0.iter().map(|pair| (pair[0] as usize, pair[1] as usize));
             let cuts = parts.next().map(|list| ints(list.cast())).unwrap_or_default();
             let mut sources: Vec<*mut Query> =
                 cells(parts.next().unwrap_or_default().cast()).collect();

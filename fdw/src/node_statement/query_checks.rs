@@ -52,7 +52,7 @@ pub unsafe fn arms_of(
     unsafe {
         let (mut open, mut arms) = (vec![(*query).setOperations], Vec::new());
         while let Some(node) = open.pop() {
-            if pgrx::is_a(node, NodeTag::T_RangeTblRef) {
+            if pg::nodes::is_a(node, NodeTag::T_RangeTblRef) {
                 let index = (*node.cast::<pg_sys::RangeTblRef>()).rtindex;
                 arms.push((*entry_at((*query).rtable, index)).subquery);
             } else {

@@ -112,7 +112,7 @@ pub unsafe fn columns_of(entry: *mut RangeTblEntry) -> Vec<KeyColumn> {
 pub fn distinct_values(relid: pg_sys::Oid, number: i16, rows: f64) -> Option<f64> {
     // SAFETY: the row is one of pg_statistic.
     let distinct = read_statistics(relid, number, |row| unsafe {
-        (*pg_sys::GETSTRUCT(row).cast::<pg_sys::FormData_pg_statistic>()).stadistinct
+        (*pg_sys::GETSTRUCT!(row).get().cast::<pg_sys::FormData_pg_statistic>()).stadistinct
     })?;
     // A negative value is a fraction of all rows.
     Some(if distinct < 0.0 { -distinct * rows } else { distinct })

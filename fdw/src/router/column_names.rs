@@ -151,7 +151,7 @@ unsafe fn merged_columns(query: *const Query) -> Vec<(OwnColumn, Vec<u8>)> {
             }
             let columns = cells::<Node>((*join).joinaliasvars).zip(names_of(join));
             for (number, (value, name)) in (1..=(*join).joinmergedcols as i16).zip(columns) {
-                if !pgrx::is_a(value, NodeTag::T_Var) {
+                if !pg::nodes::is_a(value, NodeTag::T_Var) {
                     merged.push((OwnColumn { entry, number }, name));
                 }
             }

@@ -141,6 +141,6 @@ pub unsafe fn repointed(variable: *const Node, levels_up: u32, entry: u32) -> *m
 #[allow(unsafe_code)]
 pub unsafe fn index_column(node: *mut Node) -> Option<usize> {
     // SAFETY: the cast follows the tag.
-    let variable = unsafe { pgrx::is_a(node, NodeTag::T_Var).then(|| &*node.cast::<Var>())? };
+    let variable = unsafe { pg::nodes::is_a(node, NodeTag::T_Var).then(|| &*node.cast::<Var>())? };
     (variable.varno == pg_sys::INDEX_VAR).then_some(variable.varattno as usize)
 }

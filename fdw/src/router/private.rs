@@ -102,7 +102,9 @@ impl RouterPrivate {
                     other => Repetition::EachPartition(usize::try_from(other).ok()),
                 },
                 keys: functions
-                    .chunks_exact(2)
+                    .as_chunks::<2>()
+                    .0
+                    .iter()
                     .zip(key_parameters)
                     .map(|(pair, parameter)| Key {
                         parameter: usize::try_from(parameter).ok(),
@@ -111,7 +113,9 @@ impl RouterPrivate {
                     })
                     .collect(),
                 checks: names
-                    .chunks_exact(2)
+                    .as_chunks::<2>()
+                    .0
+                    .iter()
                     .zip(check_parameters)
                     .map(|(pair, parameter)| RowCheck {
                         parameter: parameter as usize,

@@ -153,7 +153,8 @@ fn source_of(function: Oid) -> Option<String> {
         let number = pg_sys::Anum_pg_proc_prosrc as i16;
         let source = pg_sys::SysCacheGetAttr(PROCOID as i32, entry, number, &raw mut is_null);
         let source = (!is_null).then(|| bytes_of(pg_sys::text_to_cstring(source.cast_mut_ptr())));
-        let language = (*pg_sys::GETSTRUCT(entry).cast::<pg_sys::FormData_pg_proc>()).prolang;
+        let language =
+            (*pg_sys::GETSTRUCT!(entry).get().cast::<pg_sys::FormData_pg_proc>()).prolang;
         pg_sys::ReleaseSysCache(entry);
         source.filter(|_| language == plpgsql).map(|it| String::from_utf8_lossy(&it).into_owned())
     }
@@ -188,7 +189,7 @@ fn is_harmless(name: &str, argument: Option<&str>) -> bool {
         let members = (*list).members.as_slice((*list).n_members as usize);
         let is_harmless = members.iter().all(|member| {
             let row = &raw mut (**member).tuple;
-            let function = &*pg_sys::GETSTRUCT(row).cast::<pg_sys::FormData_pg_proc>();
+            let function = &*pg_sys::GETSTRUCT!(row).get().cast::<pg_sys::FormData_pg_proc>();
             is_builtin(function.oid) && function.provolatile != pg_sys::PROVOLATILE_VOLATILE as i8
         });
         pg_sys::ReleaseCatCacheList(list);

@@ -22,7 +22,7 @@ pub fn is_on_secured_table(trigger: Oid) -> bool {
             return false;
         }
         let is_secured =
-            (*pg_sys::GETSTRUCT(entry).cast::<pg_sys::FormData_pg_class>()).relrowsecurity;
+            (*pg_sys::GETSTRUCT!(entry).get().cast::<pg_sys::FormData_pg_class>()).relrowsecurity;
         pg_sys::ReleaseSysCache(entry);
         is_secured
     }
@@ -64,6 +64,6 @@ fn table_of(trigger: Oid) -> Option<Oid> {
             pg_sys::get_catalog_object_by_oid(catalog, pg_sys::Anum_pg_trigger_oid as i16, trigger);
         pg_sys::table_close(catalog, lock);
         (!row.is_null())
-            .then(|| (*pg_sys::GETSTRUCT(row).cast::<pg_sys::FormData_pg_trigger>()).tgrelid)
+            .then(|| (*pg_sys::GETSTRUCT!(row).get().cast::<pg_sys::FormData_pg_trigger>()).tgrelid)
     }
 }

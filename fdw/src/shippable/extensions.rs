@@ -110,8 +110,9 @@ pub unsafe fn is_typing_known(kind: Oid, collation: Oid, query: *mut pg_sys::Que
             for entry in cells::<pg_sys::RangeTblEntry>((*level).rtable) {
                 if (*entry).rtekind == pg_sys::RTEKind::RTE_RELATION && is_managed((*entry).relid) {
                     let table = PgRelation::open((*entry).relid);
-                    for column in
-                        compat::attributes(table.rd_att).iter().filter(|it| !it.attisdropped)
+                    for column in compat::attributes(pg::relation::entry(&table).rd_att)
+                        .iter()
+                        .filter(|it| !it.attisdropped)
                     {
                         types.push(base_type(column.atttypid, -1).0);
                         collations.push(column.attcollation);

@@ -109,7 +109,7 @@ fn is_binary(base: pg_sys::Oid) -> bool {
         if tuple.is_null() {
             return false;
         }
-        let form = pg_sys::GETSTRUCT(tuple).cast::<pg_sys::FormData_pg_type>();
+        let form = pg_sys::GETSTRUCT!(tuple).get().cast::<pg_sys::FormData_pg_type>();
         let has_functions =
             (*form).typsend != pg_sys::InvalidOid && (*form).typreceive != pg_sys::InvalidOid;
         let kind = (*form).typtype as u8;

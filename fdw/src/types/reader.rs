@@ -241,10 +241,14 @@ pub(super) unsafe fn function_info(
 unsafe fn varlena(bytes: &[u8]) -> Datum {
     // SAFETY: header and payload are written into fresh memory.
     unsafe {
-        let size = bytes.len() + pg_sys::VARHDRSZ;
+        let size = bytes.len() + pg_sys::VARHDRSZ as usize;
         let value = pg_sys::palloc(size).cast::<u8>();
-        pgrx::varlena::set_varsize_4b(value.cast(), size as i32);
-        std::ptr::copy_nonoverlapping(bytes.as_ptr(), value.add(pg_sys::VARHDRSZ), bytes.len());
+        pg_sys::SET_VARSIZE!(value, size);
+        std::ptr::copy_nonoverlapping(
+            bytes.as_ptr(),
+            value.add(pg_sys::VARHDRSZ as usize),
+            bytes.len(),
+        );
         Datum::from(value)
     }
 }

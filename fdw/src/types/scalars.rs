@@ -35,7 +35,7 @@ unsafe fn fields(composite: Oid, row: Datum) -> Vec<(Oid, Datum)> {
     let row = unsafe { pg_sys::pg_detoast_datum(row.cast_mut_ptr()) };
     let descriptor = PgTupleDesc::for_composite_type_by_oid(composite);
     let fields = descriptor.iter().flat_map(PgTupleDesc::iter).filter(|it| !it.is_dropped());
-    let read = |field: &pg_sys::FormData_pg_attribute| {
+    let read = |field: pg_sys::FormData_pg_attribute| {
         let mut is_null = false;
         // SAFETY: the row is detoasted, and its type has this attribute.
         let value =

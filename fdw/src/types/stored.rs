@@ -83,7 +83,7 @@ fn range(base: Oid, text: &[u8]) -> Result<Datum, Error> {
 fn multirange(base: Oid, text: &[u8]) -> Result<Datum, Error> {
     let kind = syscache::multirange_range(base);
     let bounds = items(text);
-    let ranges = bounds.chunks_exact(2).map(|pair| range(kind, &pair.join(&b',')));
+    let ranges = bounds.as_chunks::<2>().0.iter().map(|pair| range(kind, &pair.join(&b',')));
     let mut ranges = ranges.collect::<Result<Vec<_>, _>>()?;
     let (count, align) = (ranges.len() as i32, layout_of(kind).typalign);
     // SAFETY: ranges are varlenas, and this constructor takes an array of those of its result.

@@ -128,8 +128,8 @@ impl ParameterWriter {
             // SAFETY: results are read before anything else allocates.
             How::Send(function) => unsafe {
                 let bytes = pg_sys::SendFunctionCall(function, value);
-                let data = pgrx::varlena::vardata_any(bytes.cast());
-                let len = pgrx::varlena::varsize_any_exhdr(bytes.cast());
+                let data = pg_sys::VARDATA_ANY!(bytes).get();
+                let len = pg_sys::VARSIZE_ANY_EXHDR!(bytes).get() as usize;
                 put(out, std::slice::from_raw_parts(data.cast(), len));
                 pg_sys::pfree(bytes.cast());
             },

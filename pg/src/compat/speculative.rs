@@ -31,7 +31,7 @@ pub unsafe fn insert_speculatively(
         let complete = (*(*relation).rd_tableam).tuple_complete_speculative.unwrap_unchecked();
         // Another round is needed only if a concurrent transaction has inserted the same key meanwhile.
         loop {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             let (mut ctid, mut has_lost) = (ItemPointerData::default(), false);
             if !pg_sys::ExecCheckIndexConstraints(
                 info,

@@ -8,13 +8,6 @@ use pgrx::pg_sys::{self, List, Node, Query, RangeTblEntry};
 /// What PostgreSQL calls for each node of a tree.
 pub type Mutator = unsafe extern "C-unwind" fn(*mut Node, *mut c_void) -> *mut Node;
 
-/// A mutator as 15's prototypes want it, which leave the arguments open.
-#[cfg(feature = "pg15")]
-fn open(mutator: Mutator) -> unsafe extern "C-unwind" fn() -> *mut Node {
-    // SAFETY: PostgreSQL calls it with the two arguments that it has.
-    unsafe { std::mem::transmute(mutator) }
-}
-
 /// A copy of an expression whose parts `mutator` has made.
 ///
 /// # Safety
@@ -24,19 +17,13 @@ pub unsafe fn mutate_expression(
     mutator: Mutator,
     context: *mut c_void,
 ) -> *mut Node {
-    #[cfg(feature = "pg15")]
-    let mutator = open(mutator);
-    #[cfg(feature = "pg15")]
-    use pg_sys::expression_tree_mutator;
-    #[cfg(not(feature = "pg15"))]
-    use pg_sys::expression_tree_mutator_impl as expression_tree_mutator;
     // SAFETY: `node` is valid, and `context` is what `mutator` expects.
     unsafe {
         #[cfg(not(feature = "pg15"))]
         if let Some(copy) = mutate_json(node, mutator, context) {
             return copy;
         }
-        expression_tree_mutator(node, Some(mutator), context)
+        pg_sys::expression_tree_mutator(node, Some(mutator), context)
     }
 }
 
@@ -56,7 +43,7 @@ unsafe fn mutate_json(
             let mut bare = *node.cast::<$kind>();
             let form = std::mem::replace(&mut bare.$form, std::ptr::null_mut());
             let copy = (&raw mut bare).cast();
-            let copy = pg_sys::expression_tree_mutator_impl(copy, Some(mutator), context);
+            let copy = pg_sys::expression_tree_mutator(copy, Some(mutator), context);
             (*copy.cast::<$kind>()).$form = pg_sys::copyObjectImpl(form.cast()).cast();
             Some(copy)
         }};
@@ -82,14 +69,8 @@ pub unsafe fn mutate_query(
     context: *mut c_void,
     flags: i32,
 ) -> *mut Query {
-    #[cfg(feature = "pg15")]
-    let mutator = open(mutator);
-    #[cfg(feature = "pg15")]
-    use pg_sys::query_tree_mutator;
-    #[cfg(not(feature = "pg15"))]
-    use pg_sys::query_tree_mutator_impl as query_tree_mutator;
     // SAFETY: `query` is valid, and `context` is what `mutator` expects.
-    unsafe { query_tree_mutator(query, Some(mutator), context, flags) }
+    unsafe { pg_sys::query_tree_mutator(query, Some(mutator), context, flags) }
 }
 
 /// A copy of a tree in which the columns of the range table entry `index` are what `targets`

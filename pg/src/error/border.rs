@@ -2,8 +2,8 @@
 //!
 //! Every callback given to C is a *frame without destructors*: it runs its body through [`callback`], which turns a
 //! returned [`Error`], an error that a guarded call caught, or a panic into an `ErrorData`, drops everything that has a
-//! destructor, and only then raises with the server's own `ThrowErrorData`. Unlike pgrx's guard this keeps schema,
-//! table, column and constraint names and remote context.
+//! destructor, and only then raises with the server's own `ThrowErrorData`. Unlike a report of pgrx's this can carry a
+//! remote error's context, and its schema, table, column and constraint names.
 #![allow(unsafe_code)]
 
 use std::any::Any;

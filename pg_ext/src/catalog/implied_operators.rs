@@ -45,11 +45,11 @@ pub unsafe fn check_implied_operators(node: *mut Node) -> Result<(), Report> {
 unsafe fn check_comparisons(node: *mut Node) -> Result<(), Report> {
     // SAFETY: casts follow the tags, and the operands are valid expressions.
     unsafe {
-        if pgrx::is_a(node, NodeTag::T_BoolExpr) {
+        if pg::nodes::is_a(node, NodeTag::T_BoolExpr) {
             return cells((*node.cast::<pg_sys::BoolExpr>()).args)
                 .try_for_each(|it| check_comparisons(it));
         }
-        if !pgrx::is_a(node, NodeTag::T_OpExpr) {
+        if !pg::nodes::is_a(node, NodeTag::T_OpExpr) {
             return Ok(());
         }
         let comparison = &*node.cast::<OpExpr>();

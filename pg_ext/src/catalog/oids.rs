@@ -62,7 +62,7 @@ pub unsafe fn check_generation(column: &str, expression: *mut Node) -> Result<()
             let is_builtin = oid_written_as_number(node).is_some_and(|oid| !is_of_user(oid));
             // `tableoid` is an OID of the node that computes the value.
             let is_own = relabeled(node).is_some_and(|it| {
-                pgrx::is_a(it, NodeTag::T_Var) && (*it.cast::<pg_sys::Var>()).varattno < 0
+                pg::nodes::is_a(it, NodeTag::T_Var) && (*it.cast::<pg_sys::Var>()).varattno < 0
             });
             // NULLIF returns its first operand as the `oid` that it has compared.
             let is_cast_back =
@@ -137,7 +137,7 @@ unsafe fn oid_written_as_number(mut expression: *mut Node) -> Option<u32> {
         while let Some(value) = relabeled(expression) {
             expression = value;
         }
-        let constant = pgrx::is_a(expression, NodeTag::T_Const)
+        let constant = pg::nodes::is_a(expression, NodeTag::T_Const)
             .then(|| &*expression.cast::<pg_sys::Const>())?;
         let is_number = [pg_sys::INT4OID, pg_sys::OIDOID].contains(&constant.consttype);
         (is_number && !constant.constisnull).then_some(constant.constvalue.value() as u32)

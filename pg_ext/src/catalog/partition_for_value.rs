@@ -145,7 +145,7 @@ pub unsafe fn partition_of_key(
             false => vec![Some(output_text(type_oid, key))],
             true => {
                 let header = pg_sys::pg_detoast_datum(key.cast_mut_ptr());
-                let field = |(at, column): (NonZeroUsize, &pg_sys::FormData_pg_attribute)| {
+                let field = |(at, column): (NonZeroUsize, pg_sys::FormData_pg_attribute)| {
                     let mut is_null = false;
                     let at = at.get() as i16;
                     let value = pg_sys::GetAttributeByNum(header.cast(), at, &mut is_null);

@@ -196,7 +196,7 @@ unsafe fn is_misprinted(node: *mut Node, of_names: &mut Option<&'static str>) ->
     unsafe {
         check_implied_operators(node).and_then(|()| check_number(node)).or_raise();
         let is_bare_row = |it: *mut Node| {
-            pgrx::is_a(it, NodeTag::T_RowExpr)
+            pg::nodes::is_a(it, NodeTag::T_RowExpr)
                 && (*it.cast::<pg_sys::RowExpr>()).row_format
                     != pg_sys::CoercionForm::COERCE_EXPLICIT_CAST
         };

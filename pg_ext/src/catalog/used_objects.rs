@@ -101,7 +101,7 @@ unsafe fn add_casts(
             return;
         };
         for argument in cells::<Node>(arguments) {
-            if pgrx::is_a(argument, NodeTag::T_RowExpr) {
+            if pg::nodes::is_a(argument, NodeTag::T_RowExpr) {
                 add_casts(objects, function, (*argument.cast::<pg_sys::RowExpr>()).args);
             }
             for source in fdw::all_within(pg_sys::exprType(argument)) {

@@ -82,7 +82,7 @@ unsafe fn tuple_of(row: pg_sys::Datum, relid: pg_sys::Oid) -> pg_sys::HeapTupleD
     unsafe {
         let row = pg_sys::pg_detoast_datum(row.cast_mut_ptr());
         let mut tuple: pg_sys::HeapTupleData = std::mem::zeroed();
-        tuple.t_len = pgrx::varlena::varsize_any(row) as u32;
+        tuple.t_len = pg_sys::VARSIZE_ANY!(row).get() as u32;
         tuple.t_tableOid = relid;
         tuple.t_data = row.cast();
         tuple

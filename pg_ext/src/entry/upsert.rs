@@ -56,7 +56,7 @@ fn note_conflict(existing: AnyElement, proposed: AnyElement) -> bool {
         let tid = existing.datum().cast_mut_ptr::<pg_sys::ItemPointerData>();
         let (block, offset) = pgrx::itemptr::item_pointer_get_both(*tid);
         let row = pg_sys::pg_detoast_datum(proposed.datum().cast_mut_ptr());
-        let size = pgrx::varlena::varsize_any(row);
+        let size = pg_sys::VARSIZE_ANY!(row).get() as usize;
         Conflict {
             existing: Some(format!("({block},{offset})")),
             proposed: std::slice::from_raw_parts(row.cast::<u8>(), size).to_vec(),

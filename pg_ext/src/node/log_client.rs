@@ -142,7 +142,7 @@ impl Connection {
             );
             pg_sys::ResetLatch(pg_sys::MyLatch);
         }
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         Ok(())
     }
 }

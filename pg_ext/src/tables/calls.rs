@@ -26,7 +26,7 @@ pub unsafe fn trigger_data(
 ) -> Result<*mut TriggerData, Report> {
     // SAFETY: the context of a call is null or a node.
     unsafe {
-        if pgrx::is_a((*call).context, pg_sys::NodeTag::T_TriggerData) {
+        if pg::nodes::is_a((*call).context, pg_sys::NodeTag::T_TriggerData) {
             return Ok((*call).context.cast());
         }
     }

@@ -39,7 +39,7 @@ pub unsafe fn rewrite(query: *mut Query) -> Result<(), Report> {
     unsafe {
         for part in sharded_writes(query)? {
             let condition = &mut (*(*part).jointree).quals;
-            if pgrx::is_a(*condition, NodeTag::T_CurrentOfExpr) {
+            if pg::nodes::is_a(*condition, NodeTag::T_CurrentOfExpr) {
                 let table = (*entry_at((*part).rtable, (*part).resultRelation)).relid;
                 needs_catalog_0_3("WHERE CURRENT OF on a sharded table")?;
                 *condition = replacement(&*condition.cast(), table)?;
@@ -109,8 +109,8 @@ fn current_partition_support(request: Internal) -> Internal {
         .map_or(null_mut(), |it| it.cast_mut_ptr::<pg_sys::SupportRequestSimplify>());
     // SAFETY: the cast is used only after its tag was checked. The call has two arguments, whose columns belong to `root`.
     let simplified = || unsafe {
-        let request =
-            pgrx::is_a(request.cast(), NodeTag::T_SupportRequestSimplify).then(|| &*request)?;
+        let request = pg::nodes::is_a(request.cast(), NodeTag::T_SupportRequestSimplify)
+            .then(|| &*request)?;
         let mut arguments = cells::<Node>((*request.fcall).args);
         let (cursor, column) = (arguments.next()?, OwnColumn::of(arguments.next()?)?);
         let root =

@@ -50,22 +50,18 @@ fn place(table: pg_sys::Oid, ctid: pg_sys::ItemPointerData) -> pg_sys::ItemPoint
         .raise()
     }
     let (low, high) = (number as u32 & 0xff, number as u32 >> 8);
-    let mut place = ctid;
-    pgrx::itemptr::item_pointer_set_all(
-        &mut place,
-        block | low << BLOCK_BITS,
-        offset | (high << OFFSET_BITS) as u16,
-    );
-    place
+    item_pointer(block | low << BLOCK_BITS, offset | (high << OFFSET_BITS) as u16)
 }
 
 #[pg_extern(sql = false)]
 fn ctid_of_place(place: pg_sys::ItemPointerData) -> pg_sys::ItemPointerData {
     let (block, offset) = pgrx::itemptr::item_pointer_get_both(place);
-    let mut ctid = place;
-    let (block, offset) = (block & ((1 << BLOCK_BITS) - 1), offset & ((1 << OFFSET_BITS) - 1));
-    pgrx::itemptr::item_pointer_set_all(&mut ctid, block, offset);
-    ctid
+    item_pointer(block & ((1 << BLOCK_BITS) - 1), offset & ((1 << OFFSET_BITS) - 1))
+}
+
+fn item_pointer(block: u32, offset: u16) -> pg_sys::ItemPointerData {
+    let ip_blkid = pg_sys::BlockIdData { bi_hi: (block >> 16) as u16, bi_lo: block as u16 };
+    pg_sys::ItemPointerData { ip_blkid, ip_posid: offset }
 }
 
 /// [`pg::tuples::newest_version`] for a place that this session has given.

@@ -62,7 +62,13 @@ fn set_condition(copy: Oid, name: &str, condition: *mut Node, parent: Oid) -> Re
     // tree is the value of a `pg_node_tree`.
     let stored = unsafe {
         let (from, to) = (PgRelation::open(parent), PgRelation::open(copy));
-        let (map, mut has_whole_row) = (compat::attribute_map(to.rd_att, from.rd_att), false);
+        let (map, mut has_whole_row) = (
+            compat::attribute_map(
+                pg::relation::entry(&to).rd_att,
+                pg::relation::entry(&from).rd_att,
+            ),
+            false,
+        );
         let condition = match map.is_null() {
             true => condition,
             false => {
@@ -81,7 +87,9 @@ fn set_condition(copy: Oid, name: &str, condition: *mut Node, parent: Oid) -> Re
 pub fn checks_of(table: &PgRelation) -> Vec<(String, *mut Node)> {
     // SAFETY: the constraints are copied while `table` is open, and `check` has `num_check` elements.
     unsafe {
-        let Some(constraints) = (*table.rd_att).constr.as_ref() else { return Vec::new() };
+        let Some(constraints) = (*pg::relation::entry(table).rd_att).constr.as_ref() else {
+            return Vec::new();
+        };
         let checks = (0..usize::from(constraints.num_check)).map(|at| &*constraints.check.add(at));
         checks.map(|it| (text_of(it.ccname), pg_sys::stringToNode(it.ccbin).cast())).collect()
     }

@@ -228,7 +228,7 @@ fn has_users_triggers(table: pg_sys::Oid) -> bool {
     // SAFETY: the description is null or has `numtriggers` entries, which are copied before any lookup.
     let functions: Vec<_> = unsafe {
         let table = PgRelation::with_lock(table, pg_sys::AccessShareLock as i32);
-        let Some(all) = table.trigdesc.as_ref() else { return false };
+        let Some(all) = pg::relation::entry(&table).trigdesc.as_ref() else { return false };
         let all = std::slice::from_raw_parts(all.triggers, all.numtriggers as usize);
         all.iter().map(|trigger| trigger.tgfoid).collect()
     };

@@ -4,16 +4,13 @@ use cluster::metadata::{Decided, LogVersion};
 use cluster::restored_server::Claim;
 use cluster::txn::Incarnation;
 use cluster::{ClusterId, Identity, LogIndex, NodeId};
-use openraft::Vote;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::RaftError;
 use crate::local::{MAX_FRAME_BYTES, Request, Response};
-use crate::type_config::{LogId, RaftNodeId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::type_config::{LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 /// The newest frame format. `FIRST_FORMAT`, that of release 0.1.0, is still accepted, since versions differ during an
 /// upgrade. A frame uses the oldest format that can express it; unknown formats are refused.
@@ -58,10 +55,10 @@ pub(crate) enum Ask {
     PreVote {
         last: Option<LogId>,
     },
-    Vote(VoteRequest<RaftNodeId>),
+    Vote(VoteRequest<TypeConfig>),
     /// A vote request of the successor that the leader has chosen. The leader's lease is no reason to refuse it.
     #[serde(rename = "vote_for_heir")]
-    VoteForSuccessor(VoteRequest<RaftNodeId>),
+    VoteForSuccessor(VoteRequest<TypeConfig>),
     /// The peer is to connect with all voters: it may have to ask them for their votes.
     MeetVoters,
     /// The leader of this term asks the peer to stand for election, and be its successor.
@@ -122,9 +119,20 @@ pub(crate) struct Acquaintance {
 /// A whole snapshot: row logs have a limit, and the rest is small.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotBody {
-    pub(crate) vote: Vote<RaftNodeId>,
+    pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
     pub(crate) decided: Decided,
+}
+
+/// What a peer has done with entries or a heartbeat, in the form that all releases read.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Appended {
+    /// The entries are on the peer's disk.
+    Success,
+    /// The peer's log lacks the entry before them.
+    Conflict,
+    /// The peer follows a later leader or candidate.
+    HigherVote(Vote),
 }
 
 /// A peer's reply to an [`Ask`].
@@ -133,14 +141,14 @@ pub(crate) struct SnapshotBody {
 // One at a time, on its way to the wire.
 #[allow(clippy::large_enum_variant)]
 pub(crate) enum Reply {
-    Append(AppendEntriesResponse<RaftNodeId>),
+    Append(Appended),
     PreVote {
         is_granted: bool,
     },
-    Vote(VoteResponse<RaftNodeId>),
+    Vote(VoteResponse<TypeConfig>),
     /// The peer has done what it was asked for.
     Done,
-    Snapshot(SnapshotResponse<RaftNodeId>),
+    Snapshot(SnapshotResponse<TypeConfig>),
     /// One for each request, in their order.
     Forward(Vec<Result<Response, RaftError>>),
     Introduced(Acquaintance),
@@ -240,6 +248,7 @@ fn check_size(frame: &[u8]) -> Result<(), RaftError> {
 #[cfg(test)]
 mod tests {
     use cluster::{Credential, SystemIdentifier};
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -292,6 +301,48 @@ mod tests {
         assert_eq!(answer.reads, LogVersion::FIRST);
         let answer = Answer::encode(Reply::Done).expect("small");
         assert_eq!(Answer::decode(&answer).expect("readable").reads, LogVersion::OURS);
+    }
+
+    /// Reads `json` and writes it again.
+    fn rewritten<T: Serialize + DeserializeOwned>(json: &Value) -> Value {
+        let read: T = serde_json::from_value(json.clone()).expect("readable");
+        serde_json::to_value(read).expect("JSON")
+    }
+
+    #[test]
+    fn the_messages_of_raft_have_the_form_of_release_0_2_0() {
+        let leader = json!({"term": 2, "node_id": 1});
+        let vote = json!({"leader_id": leader, "committed": true});
+        let at = json!({"leader_id": leader, "index": 7});
+        let members = json!({"configs": [[1]], "nodes": {"1": {"addr": "host=n1"}}});
+        let entries = json!([
+            {"log_id": at, "payload": "Blank"},
+            {"log_id": at, "payload": {"Membership": members}},
+            {"log_id": at, "payload": {"Normal": {"activate_node": {"node": 1}}}},
+        ]);
+        let append = json!({"append": {"vote": vote, "prev_log_id": at, "entries": entries, "leader_commit": at}});
+        assert_eq!(rewritten::<Ask>(&append), append);
+
+        // That release ignores the further field.
+        let mut request = json!({"vote": {"vote": vote, "last_log_id": at}});
+        let written = rewritten::<Ask>(&request);
+        request["vote"]["leadership_transfer_from"] = Value::Null;
+        assert_eq!(written, request);
+
+        let last_membership = json!({"log_id": at, "membership": members});
+        let meta =
+            json!({"last_log_id": at, "last_membership": last_membership, "snapshot_id": ""});
+        assert_eq!(rewritten::<SnapshotMeta>(&meta), meta);
+
+        for reply in [
+            json!({"append": "Success"}),
+            json!({"append": "Conflict"}),
+            json!({"append": {"HigherVote": vote}}),
+            json!({"vote": {"vote": vote, "vote_granted": true, "last_log_id": at}}),
+            json!({"snapshot": {"vote": vote}}),
+        ] {
+            assert_eq!(rewritten::<Reply>(&reply), reply);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ mod postgres;
 mod raft_network;
 
 pub use connector::{BoxFuture, PeerAddress, PeerConnection, PeerConnector};
-pub(crate) use envelope::{Acquaintance, Answer, Ask, Envelope, Reply, SnapshotBody};
+pub(crate) use envelope::{Acquaintance, Answer, Appended, Ask, Envelope, Reply, SnapshotBody};
 pub(crate) use gatekeeper::Gatekeeper;
 pub(crate) use peers::{Credentials, Lane, PeerError, Peers};
 pub use postgres::PostgresConnector;

@@ -1,7 +1,7 @@
 //! Connections to the peers, kept between calls.
 //!
-//! A call runs in a task of its own: openraft gives up waiting for an answer
-//! after a heartbeat, much sooner than a login to a busy server may take, and a
+//! A call runs in a task of its own: the answer to a heartbeat is given up
+//! much sooner than a login to a busy server may take, and a
 //! connection that is nearly there must not be thrown away for that. So calls
 //! outlive their callers, and each peer has a limit of them.
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use cluster::LogIndex;
+use openraft::rt::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -11,7 +12,7 @@ use super::member::Member;
 use crate::event::{Announcer, Event, Level};
 use crate::network::Peers;
 use crate::store::{Applied, Journal};
-use crate::type_config::{RaftMetrics, node_id, voting_leader};
+use crate::type_config::{MetricsReceiver, node_id, voting_leader};
 
 impl Member {
     /// Announces what is applied, from the current state on, who leads, and the end of Raft, until [`Member::stop`].
@@ -57,11 +58,7 @@ async fn announce_applied(
 
 /// Logs changes of leader, and lets go of peers that are no members any more;
 /// ends with the failure of Raft.
-async fn watch_raft(
-    mut metrics: watch::Receiver<RaftMetrics>,
-    peers: Arc<Peers>,
-    announcer: Arc<Announcer>,
-) {
+async fn watch_raft(mut metrics: MetricsReceiver, peers: Arc<Peers>, announcer: Arc<Announcer>) {
     let (mut leader, mut membership) = (None, None);
     loop {
         let (running, current, term) = {

@@ -1,8 +1,9 @@
 //! When a voter stands for election.
 //!
-//! openraft 0.9 has no pre-vote: a voter that was frozen or cut off raises its term, and on its return that deposes a
-//! leader whom all others have heard. They then lose their leases while a new one is elected. So openraft's timer is
-//! off, and a voter first asks whether a majority would vote for it. Raft is safe whenever elections are held.
+//! A voter that was frozen or cut off must not raise its term: on its return that deposes a leader whom all others have
+//! heard, and they lose their leases while a new one is elected. So a voter first asks whether a majority would vote for
+//! it. openraft's own timer and pre-vote are off: they count this process's pauses as the leader's silence, and wait for
+//! a random timeout after the leader's lease, which would delay a failover. Raft is safe whenever elections are held.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
@@ -41,7 +42,7 @@ pub(super) async fn hold_elections(member: Arc<Member>) {
         // A leader or a candidate may have called while the voters were being asked.
         if has_pre_votes && is_due() && member.wins_pre_vote().await && is_due() {
             member.postpone_election();
-            if member.raft.trigger().elect().await.is_err() {
+            if member.raft.trigger().elect(false).await.is_err() {
                 // Raft has ended, which `watch_raft` reports.
                 return;
             }

@@ -19,7 +19,6 @@ use std::time::Duration;
 use cluster::restored_server::Claim;
 use cluster::txn::Incarnation;
 use cluster::{Identity, NodeId};
-use openraft::{BasicNode, Membership};
 use tokio::task::JoinSet;
 
 use super::service::{Server, Surroundings};
@@ -29,7 +28,7 @@ use crate::local::{RaftState, RaftStatus};
 use crate::network::{Acquaintance, Ask, Gatekeeper, Lane, Peers, Reply, ask};
 use crate::store::{Owner, Recollection, StoreFile};
 use crate::timing::Timing;
-use crate::type_config::{RaftNodeId, StoredMembership, node_id, raft_id};
+use crate::type_config::{Membership, StoredMembership, node_id, raft_id};
 
 /// The pause between two rounds of questions.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -321,10 +320,7 @@ fn others(
 }
 
 /// Where a member of the log is reached.
-pub(super) fn address_of(
-    membership: &Membership<RaftNodeId, BasicNode>,
-    node: NodeId,
-) -> Option<String> {
+pub(super) fn address_of(membership: &Membership, node: NodeId) -> Option<String> {
     membership.get_node(&raft_id(node)).map(|node| node.addr.clone())
 }
 

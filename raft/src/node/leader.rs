@@ -4,14 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cluster::LogIndex;
 use cluster::metadata::MetadataCommand;
-use openraft::error::{CheckIsLeaderError, RaftError as OpenraftError};
+use openraft::ReadPolicy;
+use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError as OpenraftError};
 use tokio::time::{Instant, timeout_at};
 
 use super::member::Member;
 use super::routing::unanswered;
 use crate::error::RaftError;
 use crate::local::{Request, Response};
-use crate::type_config::{log_index, raft_id, voting_leader};
+use crate::type_config::{log_index, quorum_silence, raft_id, voting_leader};
 
 /// A command that is larger would make frames that peers refuse.
 const MAX_COMMAND_BYTES: usize = 16 * 1024 * 1024;
@@ -75,12 +76,11 @@ impl Member {
                 let index = log_index(Some(written.log_id));
                 Ok(Response::Proposed { index, outcome: written.data })
             }
-            // openraft says "forward to the leader" also when it has appended
-            // the entry and a new leader has cut it off. Another node may hold
-            // it, and be elected. That this node led a moment ago makes it the
-            // likelier of the two.
-            Err(OpenraftError::APIError(_)) => Err(RaftError::OutcomeUnknown),
-            Err(OpenraftError::Fatal(_)) => Err(RaftError::OutcomeUnknown),
+            Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(RaftError::NotLeader)
+            }
+            // A new leader has cut the entry off here, or Raft has ended. Another node may hold it, and be elected.
+            Err(_) => Err(RaftError::OutcomeUnknown),
         }
     }
 
@@ -90,11 +90,8 @@ impl Member {
         let metrics = self.metrics();
         let is_leader = metrics.state.is_leader()
             && voting_leader(&metrics) == Some(raft_id(self.identity.node_id));
-        let is_alone = metrics.membership_config.membership().voter_ids().count() <= 1;
-        let is_heard = metrics
-            .millis_since_quorum_ack
-            .is_some_and(|ms| u128::from(ms) <= self.timing.leader_lease.as_millis());
-        if is_leader && (is_alone || is_heard) { Ok(()) } else { Err(RaftError::NotLeader) }
+        let is_heard = quorum_silence(&metrics).is_some_and(|time| time < self.timing.leader_lease);
+        if is_leader && is_heard { Ok(()) } else { Err(RaftError::NotLeader) }
     }
 
     /// The index up to which everything is committed now, after a majority has
@@ -108,14 +105,17 @@ impl Member {
         if last.covers >= ticket {
             return Ok(Response::Confirmed { index: last.index });
         }
+        // openraft would wait a whole lease for a majority that has been silent for one already.
+        self.check_leading()?;
         let covers = self.read_index.arrivals.load(Ordering::Relaxed);
-        match self.raft.get_read_log_id().await {
+        match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => {
-                *last = Confirmation { covers, index: log_index(read) };
+                *last = Confirmation { covers, index: log_index(Some(*read.log_id())) };
                 Ok(Response::Confirmed { index: last.index })
             }
             Err(OpenraftError::APIError(
-                CheckIsLeaderError::ForwardToLeader(_) | CheckIsLeaderError::QuorumNotEnough(_),
+                LinearizableReadError::ForwardToLeader(_)
+                | LinearizableReadError::QuorumNotEnough(_),
             )) => Err(RaftError::NotLeader),
             Err(OpenraftError::Fatal(e)) => Err(RaftError::stopped(e)),
         }

@@ -1,13 +1,15 @@
 //! A running member: openraft, its store and its peers.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use cluster::metadata::{Decided, NodeRecord};
 use cluster::{Identity, NodeId};
+use futures_util::FutureExt;
 use openraft::SnapshotPolicy;
+use openraft::rt::WatchReceiver;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -22,7 +24,9 @@ use crate::local::{DdlView, Request, Response, RowLogsView};
 use crate::network::{Gatekeeper, Network, Peers};
 use crate::store::{Applied, Journal, LogStore, Shared, StateMachine};
 use crate::timing::Timing;
-use crate::type_config::{Raft, RaftMetrics, raft_id};
+use crate::type_config::{RaftMetrics, TypeConfig, raft_id};
+
+type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Entries per message to a peer; their bytes have a limit of their own.
 const ENTRIES_PER_MESSAGE: u64 = 300;
@@ -44,8 +48,6 @@ pub(crate) struct Member {
     pub(super) read_index: ReadIndex,
     /// Held shared while appending, and exclusively while the leadership is handed over.
     pub(super) appending: tokio::sync::RwLock<()>,
-    /// The last term in which this node stands for election as the leader's successor.
-    pub(super) successor_in: Arc<AtomicU64>,
     /// When each peer has last called this node.
     pub(super) calls: Mutex<HashMap<NodeId, Calls>>,
     /// When this node last heard a leader, led, gave its vote or stood for election.
@@ -73,22 +75,15 @@ impl Member {
         let Newcomer { identity, peers, gatekeeper, file, .. } = newcomer;
         let (identity, peers, file) = (identity.clone(), peers.clone(), file.clone());
         let journal = Journal::open(file.clone()).map_err(RaftError::storage)?;
-        let machine =
-            StateMachine::open(file.clone(), journal.clone()).map_err(RaftError::storage)?;
+        let machine = StateMachine::open(file, journal.clone()).map_err(RaftError::storage)?;
         let (applied, decided) = (machine.subscribe(), machine.decided());
 
-        let successor_in = Arc::<AtomicU64>::default();
-        let network = Network {
-            identity: identity.clone(),
-            peers: peers.clone(),
-            timing: timing.clone(),
-            successor_in: successor_in.clone(),
-            journal: journal.clone(),
-        };
+        let network =
+            Network { identity: identity.clone(), peers: peers.clone(), timing: timing.clone() };
         let proposals = Forwarding::new(&identity, &peers, PROPOSING_CALLS);
         let questions = Forwarding::new(&identity, &peers, ASKING_CALLS);
         let id = raft_id(identity.node_id);
-        let log = LogStore::new(journal.clone(), file);
+        let log = LogStore::new(journal.clone());
         let raft = Raft::new(id, Arc::new(config), network, log, machine).await;
         let raft = raft.map_err(RaftError::storage)?;
         Ok(Arc::new(Member {
@@ -103,7 +98,6 @@ impl Member {
             server: surroundings.server.clone(),
             read_index: ReadIndex::default(),
             appending: tokio::sync::RwLock::new(()),
-            successor_in,
             calls: Mutex::default(),
             election_postponed: Mutex::new(std::time::Instant::now()),
             proposals,
@@ -255,16 +249,21 @@ impl Member {
     }
 
     pub(super) fn metrics(&self) -> RaftMetrics {
-        self.raft.metrics().borrow().clone()
+        self.raft.metrics().borrow_watched().clone()
     }
 
     pub(super) fn check_running(&self) -> Result<(), RaftError> {
         if self.peers.is_removed() {
             return Err(RaftError::Removed { node: self.identity.node_id });
         }
-        let metrics = self.raft.metrics();
-        let died = metrics.borrow().running_state.is_err() || metrics.has_changed().is_err();
-        if died { Err(self.stop_reason()) } else { Ok(()) }
+        let mut metrics = self.raft.metrics();
+        let has_failed = metrics.borrow_and_update().running_state.is_err();
+        // A task that has panicked reports nothing, but closes the channel.
+        if has_failed || matches!(metrics.changed().now_or_never(), Some(Err(_))) {
+            Err(self.stop_reason())
+        } else {
+            Ok(())
+        }
     }
 
     /// Why Raft does not run any more.
@@ -282,18 +281,17 @@ fn openraft_config(surroundings: &Surroundings) -> Result<openraft::Config, Raft
     let config = openraft::Config {
         cluster_name: "shardman".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
-        // openraft derives these two timeouts from the range of its own election timer.
+        // The end of this range is openraft's leader lease.
         election_timeout_min: millis(timing.vote),
         election_timeout_max: millis(timing.leader_lease),
         // See `hold_elections`.
         enable_elect: false,
+        // A leader that was restarted would raise its term, and depose the one that was elected meanwhile.
+        enable_leader_restore: Some(false),
         install_snapshot_timeout: millis(timing.snapshot),
         max_payload_entries: ENTRIES_PER_MESSAGE,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(*snapshot_after),
         max_in_snapshot_log_to_keep: snapshot_after / 2,
-        // Above the distance of two snapshots, or a snapshot would not bring a peer near enough to continue with
-        // entries.
-        replication_lag_threshold: snapshot_after.saturating_mul(2),
         ..openraft::Config::default()
     };
     config.validate().map_err(RaftError::stopped)

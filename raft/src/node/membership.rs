@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use cluster::metadata::{NodeRecord, NodeState};
 use cluster::{FEW_VOTERS, LogMember, NodeId, VoterChange, next_voter_change};
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError as OpenraftError};
-use openraft::{BasicNode, ChangeMembers, Membership};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as OpenraftError};
+use openraft::rt::WatchReceiver;
+use openraft::{BasicNode, ChangeMembers};
 
 use super::Member;
 use crate::error::RaftError;
 use crate::local::Response;
-use crate::type_config::{RaftMetrics, RaftNodeId, node_id, raft_id};
+use crate::type_config::{Membership, RaftMetrics, RaftNodeId, node_id, raft_id};
 
 /// Entries that a member may lack and still be made a voter, or the leader.
 const CAUGHT_UP_WITHIN: u64 = 16;
@@ -143,7 +144,7 @@ impl Member {
         let has_it = |metrics: &RaftMetrics| {
             !metrics.state.is_leader() || matched(metrics, id).is_some_and(|at| at >= goal)
         };
-        metrics.wait_for(has_it).await.map_err(|_| self.stop_reason())?;
+        metrics.wait_until(has_it).await.map_err(|_| self.stop_reason())?;
         self.check_leading()
     }
 
@@ -176,7 +177,7 @@ impl Member {
         if all > FEW_VOTERS { voters.max(FEW_VOTERS) } else { voters }
     }
 
-    pub(super) fn members(&self) -> Membership<RaftNodeId, BasicNode> {
+    pub(super) fn members(&self) -> Membership {
         self.metrics().membership_config.membership().clone()
     }
 
@@ -191,17 +192,20 @@ impl Member {
             let changed = self.raft.change_membership(change.clone(), retain).await;
             return match changed {
                 Ok(_) => Ok(()),
-                // A change that was given up by its client and is not committed yet.
+                // A change that its client has given up, or this leader's first entry, is not committed yet.
                 Err(OpenraftError::APIError(ClientWriteError::ChangeMembershipError(
-                    ChangeMembershipError::InProgress(_),
+                    ChangeMembershipError::InProgress(_)
+                    | ChangeMembershipError::UncommittedLeaderLog(_),
                 ))) => {
                     tokio::time::sleep(CHANGE_RETRY_INTERVAL).await;
                     continue;
                 }
                 // The new leader repeats the change, whether or not it was appended.
-                Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                    Err(RaftError::NotLeader)
-                }
+                Err(OpenraftError::APIError(
+                    ClientWriteError::ForwardToLeader(_)
+                    | ClientWriteError::LogEntryDiscarded(_)
+                    | ClientWriteError::PreconditionFailed(_),
+                )) => Err(RaftError::NotLeader),
                 Err(OpenraftError::APIError(ClientWriteError::ChangeMembershipError(e))) => {
                     Err(RaftError::malformed(e))
                 }
@@ -212,7 +216,7 @@ impl Member {
 }
 
 /// How far a member is known to be, on the leader.
-fn matched(metrics: &RaftMetrics, id: RaftNodeId) -> Option<u64> {
+pub(super) fn matched(metrics: &RaftMetrics, id: RaftNodeId) -> Option<u64> {
     let progress = metrics.replication.as_ref()?.get(&id)?;
     progress.as_ref().map(|log_id| log_id.index)
 }

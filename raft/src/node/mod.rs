@@ -21,4 +21,3 @@ mod transfer;
 
 pub(crate) use member::Member;
 pub(crate) use service::Service;
-pub use transfer::release_lease;

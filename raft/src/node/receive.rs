@@ -1,12 +1,11 @@
 //! Frames from peers.
 
-use std::io::Cursor;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::NodeId;
 use cluster::txn::Incarnation;
-use openraft::raft::{AppendEntriesResponse, VoteResponse};
+use openraft::raft::{AppendError, VoteResponse};
 use tokio::time::Instant;
 
 use super::Member;
@@ -14,8 +13,8 @@ use super::introduction::{address_of, incarnation_at};
 use crate::error::RaftError;
 use crate::event::Announcer;
 use crate::local::{Request, Response};
-use crate::network::{Acquaintance, Ask, Reply, SnapshotBody};
-use crate::type_config::{RaftNodeId, Snapshot, log_index, raft_id};
+use crate::network::{Acquaintance, Appended, Ask, Reply, SnapshotBody};
+use crate::type_config::{Snapshot, TypeConfig, log_index, raft_id};
 
 impl Member {
     /// Serves a frame; whatever is wrong with it is in the reply, and in the
@@ -74,15 +73,16 @@ impl Member {
         self.check_running()?;
         match ask {
             Ask::Append(rpc) => {
-                let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-                let response = self.raft.append_entries(rpc).await.map_err(RaftError::stopped)?;
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                let appended =
+                    match self.raft.append_entries(rpc).await.map_err(RaftError::stopped)? {
+                        Ok(_) => Appended::Success,
+                        Err(AppendError::Conflict { .. }) => Appended::Conflict,
+                        Err(AppendError::HigherVote(vote)) => Appended::HigherVote(vote),
+                    };
+                if !matches!(appended, Appended::HigherVote(_)) {
                     self.postpone_election();
                 }
-                // The leader relies on acknowledged entries being on disk.
-                let on_disk = self.journal.on_disk(last.map_or(0, |last| last.index)).await;
-                on_disk.map_err(RaftError::storage)?;
-                Ok(Reply::Append(response))
+                Ok(Reply::Append(appended))
             }
             Ask::PreVote { last } => Ok(Reply::PreVote { is_granted: self.grants_pre_vote(last) }),
             Ask::Vote(rpc) => {
@@ -100,7 +100,7 @@ impl Member {
             Ask::Snapshot(body) => {
                 let SnapshotBody { vote, meta, decided } = *body;
                 let bytes = serde_json::to_vec(&decided).map_err(RaftError::malformed)?;
-                let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) };
+                let snapshot = Snapshot { meta, snapshot: bytes };
                 let response = self.raft.install_full_snapshot(vote, snapshot).await;
                 let response = response.map_err(RaftError::stopped)?;
                 if response.vote == vote {
@@ -120,7 +120,7 @@ impl Member {
         }
     }
 
-    fn answer_vote(&self, response: VoteResponse<RaftNodeId>) -> Reply {
+    fn answer_vote(&self, response: VoteResponse<TypeConfig>) -> Reply {
         if response.vote_granted {
             self.postpone_election();
         }

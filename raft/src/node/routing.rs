@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster::NodeId;
 use cluster::metadata::LogVersion;
+use openraft::rt::WatchReceiver;
 use tokio::time::{Instant, timeout_at};
 
 use super::Member;
@@ -116,7 +117,7 @@ impl Member {
             return None;
         }
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let leader = voting_leader(&metrics)?;
         let node = metrics.membership_config.membership().get_node(&leader)?;
         Some((node_id(leader), node.addr.clone()))

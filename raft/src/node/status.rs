@@ -1,24 +1,15 @@
 //! Converting openraft's metrics to a [`RaftStatus`].
 
-use std::time::Duration;
-
 use openraft::ServerState;
-use tokio::time::timeout;
 
 use super::Member;
 use crate::error::RaftError;
 use crate::local::{MatchedIndex, RaftState, RaftStatus};
-use crate::type_config::{log_index, node_id, voting_leader};
-
-/// Raft's own task answers at once, unless it is stuck on its disk; then the
-/// status is the last one known.
-const STATE_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::type_config::{log_index, node_id, quorum_silence, voting_leader};
 
 impl Member {
     /// The state of Raft on this node.
     pub(super) async fn status(&self) -> RaftStatus {
-        let committed = self.raft.with_raft_state(|state| state.committed);
-        let committed = timeout(STATE_TIMEOUT, committed).await.ok().and_then(Result::ok).flatten();
         let state = match self.check_running() {
             Ok(()) => self.state(),
             Err(e @ RaftError::Removed { .. }) => RaftState::Fenced(e.to_string()),
@@ -39,15 +30,15 @@ impl Member {
             term: metrics.current_term,
             leader: voting_leader(&metrics).filter(|_| !self.misses_leader()).map(node_id),
             last_log: cluster::LogIndex(metrics.last_log_index.unwrap_or(0)),
-            committed: log_index(committed),
+            committed: log_index(metrics.local_committed),
             applied: self.applied.borrow().index,
             snapshot: log_index(metrics.snapshot),
-            learners: members.learner_ids().map(node_id).collect(),
+            learners: members.non_write_voter_ids().map(node_id).collect(),
             voters,
             matched: matched
                 .map(|(id, at)| MatchedIndex { node: node_id(*id), index: log_index(*at) })
                 .collect(),
-            millis_since_quorum_ack: metrics.millis_since_quorum_ack,
+            millis_since_quorum_ack: quorum_silence(&metrics).map(|time| time.as_millis() as u64),
         }
     }
 

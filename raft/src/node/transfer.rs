@@ -1,23 +1,24 @@
 //! Transferring the leadership to another voter without an interruption.
 //!
-//! openraft 0.9 has no leadership transfer, and its voters refuse any candidate while they have heard a
-//! leader lately. That lease keeps a node that was cut off from disturbing the others; Raft is right without it. So the
-//! leader asks its successor to stand, and the successor's requests for votes say why they come early.
+//! Voters refuse a candidate while they have heard a leader lately. That lease keeps a node that was cut off from
+//! disturbing the others; Raft is right without it. So the leader asks its successor to stand, and the successor's
+//! requests for votes say why they come early. The leader's side is ours: openraft's would keep a leader from appending
+//! until the next election, even if the successor never stands.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::{NodeId, next_leader};
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
-use openraft::{CommittedLeaderId, RaftTypeConfig, Vote};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::rt::WatchReceiver;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Member;
+use super::membership::matched;
 use crate::error::RaftError;
 use crate::local::Response;
 use crate::network::{Ask, Lane, PeerError, Reply, ask};
-use crate::type_config::{LogId, RaftMetrics, RaftNodeId, node_id, raft_id, voting_leader};
+use crate::type_config::{RaftMetrics, TypeConfig, node_id, raft_id, voting_leader};
 
 /// How long a server that shuts down waits for its successor's election.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -33,6 +34,9 @@ impl Member {
         self.check_leading()?;
         if to == Some(own) {
             return Ok(Response::Leader(own));
+        }
+        if self.successor(to).is_err() {
+            self.await_progress_of_voters().await;
         }
         // Logging in takes longer than an election: that is done before anybody has to wait.
         self.ask_successor(self.successor(to)?, Ask::MeetVoters).await?;
@@ -52,11 +56,21 @@ impl Member {
         self.ask_successor(successor, Ask::StandForElection { term }).await?;
         let is_over = |now: &RaftMetrics| now.current_term > term && voting_leader(now).is_some();
         let mut news = self.raft.metrics();
-        let elected = news.wait_for(is_over).await.map(|now| voting_leader(&now));
+        let elected = news.wait_until(is_over).await.map(|now| voting_leader(&now));
         match elected.map_err(|_| self.stop_reason())? {
             Some(leader) => Ok(Response::Leader(node_id(leader))),
             None => Err(RaftError::NoLeader),
         }
+    }
+
+    /// Gives a leader that was just elected time to learn how much of the log the voters have.
+    async fn await_progress_of_voters(&self) {
+        let is_known = |now: &RaftMetrics| {
+            !now.state.is_leader()
+                || now.membership_config.voter_ids().all(|id| matched(now, id).is_some())
+        };
+        // A voter that stays silent is unfit.
+        timeout(self.timing.vote, self.raft.metrics().wait_until(is_known)).await.ok();
     }
 
     /// Chooses the next leader: `to`, or any fit voter.
@@ -113,33 +127,24 @@ impl Member {
 
     /// Stands for election at the wish of the leader of `term`.
     pub(super) async fn stand_for_election(&self, term: u64) -> Result<(), RaftError> {
-        if self.metrics().current_term != term {
-            return Err(RaftError::Unfit { node: Some(self.identity.node_id) });
+        let (own, leader) = (self.identity.node_id, self.metrics().vote);
+        let unfit = RaftError::Unfit { node: Some(own) };
+        if leader.leader_id.term != term {
+            return Err(unfit);
         }
-        self.successor_in.store(term + 1, Ordering::Relaxed);
         self.postpone_election();
-        self.raft.trigger().elect().await.map_err(RaftError::stopped)
+        let request = TransferLeaderRequest::new(leader, raft_id(own), None);
+        let stood = self.raft.handle_transfer_leader(request).await.map_err(RaftError::stopped)?;
+        stood.map_err(|_| unfit)
     }
 
     /// Answers a successor's request for this node's vote.
     pub(super) async fn vote_for_successor(
         &self,
-        rpc: VoteRequest<RaftNodeId>,
-    ) -> Result<VoteResponse<RaftNodeId>, RaftError> {
-        let released = self.raft.append_entries(release_lease(rpc.vote)).await;
-        released.map_err(RaftError::stopped)?;
+        mut rpc: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RaftError> {
+        // Release 0.2.0 does not name the leader that has chosen it.
+        rpc.leadership_transfer_from.get_or_insert(self.metrics().vote);
         self.raft.vote(rpc).await.map_err(RaftError::stopped)
     }
-}
-
-/// A message by which a node takes note of a candidate's term, as of any later one that it
-/// hears of, and with that forgets the leader that it has heard. Whether it gives the candidate
-/// its vote is decided as ever.
-///
-/// It is an AppendEntries request that follows an entry that does not exist: openraft looks at the vote, finds nothing
-/// to do with the log and refuses the rest.
-pub fn release_lease<C: RaftTypeConfig<NodeId = u64>>(vote: Vote<u64>) -> AppendEntriesRequest<C> {
-    let term = CommittedLeaderId::new(vote.leader_id().term, vote.leader_id().node_id);
-    let prev_log_id = Some(LogId::new(term, u64::MAX));
-    AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
 }

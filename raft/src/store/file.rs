@@ -3,7 +3,6 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cluster::{ClusterId, Identity, NodeId};
 use redb::{
@@ -13,10 +12,8 @@ use redb::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use crate::identity_file::remove_if_present;
-use crate::type_config::{RaftNodeId, raft_id};
 
 const NAME: &str = "raft.redb";
 /// The version of what is in the tables.
@@ -29,9 +26,6 @@ pub(super) const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefini
 /// Single values, in JSON, by the names below.
 pub(super) const VALUES: TableDefinition<'static, &'static str, &'static [u8]> =
     TableDefinition::new("values");
-
-/// How long to wait for a snapshot from the leader to reach the disk.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const OWNER: &str = "owner";
 pub(super) const VOTE: &str = "vote";
@@ -72,6 +66,13 @@ pub(crate) enum StoreError {
     NotWritten(String),
 }
 
+/// The form in which openraft takes a store's errors.
+impl From<StoreError> for io::Error {
+    fn from(error: StoreError) -> Self {
+        io::Error::other(error)
+    }
+}
+
 macro_rules! from_redb {
     ($($error:ident),*) => {$(
         impl From<redb::$error> for StoreError {
@@ -94,7 +95,6 @@ from_redb!(
 #[derive(Clone)]
 pub(crate) struct StoreFile {
     database: Arc<Database>,
-    owner: RaftNodeId,
     /// Up to here the log is in the snapshot on disk.
     snapshotted: Arc<watch::Sender<u64>>,
 }
@@ -119,13 +119,7 @@ impl StoreFile {
         transaction.commit()?;
         // A vote in a new file is lost with the file unless its name is on disk, too.
         std::fs::File::open(dir)?.sync_all()?;
-        let (database, owner) = (Arc::new(database), raft_id(owner.node_id));
-        Ok(StoreFile { database, owner, snapshotted: Arc::default() })
-    }
-
-    /// The node whose log the file holds.
-    pub(super) fn owner(&self) -> RaftNodeId {
-        self.owner
+        Ok(StoreFile { database: Arc::new(database), snapshotted: Arc::default() })
     }
 
     /// Records that a snapshot of everything up to `index` is on disk.
@@ -140,16 +134,6 @@ impl StoreFile {
     /// Follows how much of the log is in the snapshot on disk.
     pub(super) fn snapshots(&self) -> watch::Receiver<u64> {
         self.snapshotted.subscribe()
-    }
-
-    /// Waits until everything up to `index` is in the snapshot on disk.
-    pub(super) async fn snapshotted(&self, index: u64) -> Result<(), StoreError> {
-        let mut known = self.snapshots();
-        let reached = timeout(SNAPSHOT_TIMEOUT, known.wait_for(|known| *known >= index));
-        match reached.await {
-            Ok(Ok(_)) => Ok(()),
-            _ => Err(StoreError::GivenUp),
-        }
     }
 
     /// Removes the file; an open handle keeps its content to itself.

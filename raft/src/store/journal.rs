@@ -1,31 +1,25 @@
 //! The log's write-behind buffer. An entry can be read at once and reaches the disk later, in one sync with all that
 //! have arrived by then.
 //!
-//! openraft waits for each write, and would begin to replicate an entry when it is on the leader's disk, one entry
-//! after the other. So it is told that an entry is written when it is in memory, and code that relies on the disk waits
-//! for that ([`Journal::on_disk`]): a follower before it acknowledges entries, everybody before an entry is applied,
-//! the leader before it tells others that it is committed. So what is committed is on disk at a majority. Three things
-//! are written before openraft continues: votes; changes of the membership, which it acts upon when a majority has
-//! them; and snapshots.
-//!
-//! A leader that crashes forgets entries that others may have. It must not give
-//! their places in its term to others: it leads no more when it is back
-//! ([`Journal::open`]).
+//! So the leader sends an entry to its peers while it writes the entry itself. openraft is notified when an entry is on
+//! disk, and acknowledges or counts it only then.
 
 use std::collections::VecDeque;
+use std::io;
 use std::ops::Bound;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, SendError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use cluster::metadata::MetadataCommand;
-use openraft::{EntryPayload, LogState, Vote};
+use openraft::storage::IOFlushed;
+use openraft::{EntryPayload, LogState};
 use redb::{ReadableTable, WriteTransaction};
 use tokio::sync::watch;
 
 use super::file::{COMMITTED, LOG, PURGED, VOTE, put};
 use super::{StoreError, StoreFile};
-use crate::type_config::{Entry, LogId, RaftNodeId, TypeConfig};
+use crate::type_config::{Entry, LogId, TypeConfig, Vote};
 
 /// Entries that are on disk stay in memory until they have so many bytes together:
 /// peers and the state machine want them a moment later.
@@ -33,17 +27,17 @@ const KEPT_BYTES: usize = 8 * 1024 * 1024;
 /// What nobody waits for goes with the next write that somebody waits for, or
 /// after this time.
 const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// The approximate size of an entry without its rows.
+/// The approximate size of an entry without its command.
 const ENTRY_BYTES: usize = 256;
 
 /// A change of the file.
 enum Change {
-    Append(Vec<Arc<Entry>>),
+    Append(Vec<Arc<Entry>>, IOFlushed<TypeConfig>),
     Truncate {
         since: u64,
     },
     Purge(LogId),
-    Vote(Vote<RaftNodeId>),
+    Vote(Vote),
     Committed(Option<LogId>),
     /// Stops the writer.
     End,
@@ -53,6 +47,13 @@ impl Change {
     /// Whether somebody waits for it.
     fn is_urgent(&self) -> bool {
         !matches!(self, Change::Purge(_) | Change::Committed(_))
+    }
+
+    /// Notifies openraft that appended entries are on disk, or why they are not.
+    fn finish(self, failure: Option<&str>) {
+        if let Change::Append(_, flushed) = self {
+            flushed.io_completed(failure.map_or(Ok(()), |reason| Err(io::Error::other(reason))));
+        }
     }
 }
 
@@ -69,17 +70,24 @@ struct Written {
 
 /// The log as it is, on disk or not.
 struct Present {
-    vote: Option<Vote<RaftNodeId>>,
+    vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
     /// All entries from this index on are in `tail`, those before it in the file.
     begins: u64,
-    /// Entries, each with the number of the change that writes it.
-    tail: VecDeque<(Arc<Entry>, u64)>,
+    tail: VecDeque<Kept>,
     tail_bytes: usize,
     /// The number of changes queued so far.
     changes: u64,
+}
+
+/// An entry in memory.
+struct Kept {
+    entry: Arc<Entry>,
+    /// The number of the change that writes it.
+    change: u64,
+    bytes: usize,
 }
 
 /// A handle; clones share the log.
@@ -94,9 +102,6 @@ pub(crate) struct Journal {
 impl Journal {
     /// Continues with what is in the file. Must be called inside a runtime, on whose threads for blocking work it
     /// writes.
-    ///
-    /// A node that led when the file was written last stands as a candidate of that
-    /// term instead: what it had sent to others it may have forgotten.
     pub(crate) fn open(file: StoreFile) -> Result<Self, StoreError> {
         let purged = file.value::<LogId>(PURGED)?;
         let last = file.read(|transaction| {
@@ -105,12 +110,8 @@ impl Journal {
             Ok(last.map(|(_, json)| serde_json::from_slice::<Entry>(json.value())).transpose()?)
         })?;
         let last = last.map(|entry| entry.log_id).or(purged);
-        let vote = file.value::<Vote<RaftNodeId>>(VOTE)?.map(|vote| match vote.leader_id.node_id {
-            elected if elected == file.owner() => Vote::new(vote.leader_id.term, elected),
-            _ => vote,
-        });
         let present = Present {
-            vote,
+            vote: file.value(VOTE)?,
             committed: file.value::<Option<LogId>>(COMMITTED)?.flatten(),
             purged,
             last,
@@ -134,8 +135,9 @@ impl Journal {
     /// Queues a change and returns its number.
     fn change(&self, present: &mut Present, change: Change) -> u64 {
         present.changes += 1;
-        // A writer that is gone has said why.
-        self.changes.send((present.changes, change)).ok();
+        if let Err(SendError((_, change))) = self.changes.send((present.changes, change)) {
+            change.finish(Some(&StoreError::GivenUp.to_string()));
+        }
         present.changes
     }
 
@@ -155,12 +157,12 @@ impl Journal {
     }
 
     /// Waits until all entries up to `index` that the log has are on disk.
-    pub(crate) async fn on_disk(&self, index: u64) -> Result<(), StoreError> {
+    pub(super) async fn on_disk(&self, index: u64) -> Result<(), StoreError> {
         let number = {
             let present = self.present();
             let at = index.checked_sub(present.begins).map(|at| at as usize);
             let entry = at.and_then(|at| present.tail.get(at).or(present.tail.back()));
-            entry.map_or(0, |(_, number)| *number)
+            entry.map_or(0, |kept| kept.change)
         };
         self.reach(number).await
     }
@@ -184,46 +186,31 @@ impl Journal {
         self.reach(number).await.ok();
     }
 
-    /// Adds entries; on disk later, unless one changes the membership.
-    pub(super) async fn append(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
-        let is_awaited =
-            entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_)));
+    /// Adds entries, and calls `flushed` when they are on disk.
+    pub(super) fn append(&self, entries: Vec<Entry>, flushed: IOFlushed<TypeConfig>) {
         let entries: Vec<Arc<Entry>> = entries.into_iter().map(Arc::new).collect();
-        let number = {
-            let mut present = self.present();
-            let number = self.change(&mut present, Change::Append(entries.clone()));
-            let on_disk = self.written.borrow().number;
-            present.append(entries, number, on_disk);
-            number
-        };
-        // A disk that has failed is noticed here, too.
-        self.reach(if is_awaited { number } else { 0 }).await?;
-        match &self.written.borrow().failure {
-            Some(reason) => Err(StoreError::NotWritten(reason.clone())),
-            None => Ok(()),
-        }
+        let mut present = self.present();
+        let number = self.change(&mut present, Change::Append(entries.clone(), flushed));
+        let on_disk = self.written.borrow().number;
+        present.append(entries, number, on_disk);
     }
 
-    /// Removes the entries from `log_id` on.
-    pub(super) fn truncate(&self, log_id: LogId) -> Result<(), StoreError> {
+    /// Removes the entries behind `last`, or all.
+    pub(super) fn truncate_after(&self, last: Option<LogId>) {
+        let since = last.map_or(0, |last| last.index + 1);
         let mut present = self.present();
-        let before = match log_id.index.checked_sub(1) {
-            Some(index) => self.entries(&present, index, index + 1, 0)?.pop(),
-            None => None,
-        };
-        present.last = before.map(|entry| entry.log_id).or(present.purged);
-        let keep = log_id.index.saturating_sub(present.begins) as usize;
+        present.last = present.last.min(last).max(present.purged);
+        let keep = since.saturating_sub(present.begins) as usize;
         present.tail.truncate(keep);
-        present.tail_bytes = present.tail.iter().map(|(entry, _)| weight(entry)).sum();
-        present.begins = present.begins.min(log_id.index);
-        self.change(&mut present, Change::Truncate { since: log_id.index });
-        Ok(())
+        present.tail_bytes = present.tail.iter().map(|kept| kept.bytes).sum();
+        present.begins = present.begins.min(since);
+        self.change(&mut present, Change::Truncate { since });
     }
 
     /// Removes the entries up to `log_id`, which a snapshot on disk has.
     pub(super) fn purge(&self, log_id: LogId) {
         let mut present = self.present();
-        while present.tail.front().is_some_and(|(entry, _)| entry.log_id.index <= log_id.index) {
+        while present.tail.front().is_some_and(|kept| kept.entry.log_id.index <= log_id.index) {
             present.drop_first();
         }
         present.begins = present.begins.max(log_id.index + 1);
@@ -233,7 +220,7 @@ impl Journal {
     }
 
     /// On return the vote is on disk.
-    pub(super) async fn save_vote(&self, vote: Vote<RaftNodeId>) -> Result<(), StoreError> {
+    pub(super) async fn save_vote(&self, vote: Vote) -> Result<(), StoreError> {
         let number = {
             let mut present = self.present();
             present.vote = Some(vote);
@@ -242,7 +229,7 @@ impl Journal {
         self.reach(number).await
     }
 
-    pub(super) fn vote(&self) -> Option<Vote<RaftNodeId>> {
+    pub(super) fn vote(&self) -> Option<Vote> {
         self.present().vote
     }
 
@@ -287,16 +274,6 @@ impl Journal {
             Bound::Excluded(end) => end,
             Bound::Unbounded => u64::MAX,
         };
-        self.entries(&present, start, end, bytes)
-    }
-
-    fn entries(
-        &self,
-        present: &Present,
-        start: u64,
-        end: u64,
-        bytes: usize,
-    ) -> Result<Vec<Entry>, StoreError> {
         let start = start.max(present.purged.map_or(0, |purged| purged.index + 1));
         let (mut entries, mut size) = (Vec::new(), 0);
         if start < end.min(present.begins) {
@@ -317,8 +294,8 @@ impl Journal {
             }
         }
         let from = start.saturating_sub(present.begins) as usize;
-        for (entry, _) in present.tail.iter().skip(from) {
-            size += weight(entry);
+        for Kept { entry, bytes: more, .. } in present.tail.iter().skip(from) {
+            size += more;
             if entry.log_id.index >= end || (size > bytes && !entries.is_empty()) {
                 break;
             }
@@ -335,47 +312,55 @@ impl Present {
                 self.begins = entry.log_id.index;
             }
             self.last = Some(entry.log_id);
-            self.tail_bytes += weight(&entry);
-            self.tail.push_back((entry, number));
+            let bytes = size_in_json(&entry);
+            self.tail_bytes += bytes;
+            self.tail.push_back(Kept { entry, change: number, bytes });
         }
         while self.tail_bytes > KEPT_BYTES
-            && self.tail.front().is_some_and(|(_, number)| *number <= on_disk)
+            && self.tail.front().is_some_and(|kept| kept.change <= on_disk)
         {
             self.drop_first();
         }
     }
 
     fn drop_first(&mut self) {
-        if let Some((entry, _)) = self.tail.pop_front() {
-            self.tail_bytes -= weight(&entry);
+        if let Some(Kept { entry, bytes, .. }) = self.tail.pop_front() {
+            self.tail_bytes -= bytes;
             self.begins = entry.log_id.index + 1;
         }
     }
 }
 
-/// The size of an entry, about.
-fn weight(entry: &Entry) -> usize {
-    let rows = match &entry.payload {
-        EntryPayload::Normal(MetadataCommand::RowLog(command)) => command.size(),
+/// The approximate size of an entry in the file and in a message.
+fn size_in_json(entry: &Entry) -> usize {
+    let command = match &entry.payload {
+        // Rows are in base64. They come too often to be measured by serializing them.
+        EntryPayload::Normal(MetadataCommand::RowLog(command)) => command.size() / 3 * 4,
+        // The writer reports a command that cannot be serialized.
+        EntryPayload::Normal(command) => serde_json::to_vec(command).map_or(0, |json| json.len()),
         _ => 0,
     };
-    // Rows are base64 in JSON.
-    rows / 3 * 4 + ENTRY_BYTES
+    command + ENTRY_BYTES
 }
 
-/// Writes changes until there are no more, or the disk fails.
+/// Writes changes until the end. After a failure of the disk all further ones fail, too.
 fn write_all(file: &StoreFile, queue: &Receiver<(u64, Change)>, progress: &watch::Sender<Written>) {
+    let mut written = progress.borrow().clone();
     while let Ok(first) = queue.recv() {
         let batch = gather(first, queue);
-        let written = file.commit(|transaction| write(transaction, &batch));
-        match written {
-            Ok(committed) => progress.send_modify(|written| {
-                written.number = batch.last().map_or(written.number, |(number, _)| *number);
-                written.committed = committed.unwrap_or(written.committed);
-            }),
-            Err(e) => return progress.send_modify(|it| it.failure = Some(e.to_string())),
+        if written.failure.is_none() {
+            match file.commit(|transaction| write(transaction, &batch)) {
+                Ok(committed) => {
+                    written.number = batch.last().map_or(written.number, |(number, _)| *number);
+                    written.committed = committed.unwrap_or(written.committed);
+                }
+                Err(e) => written.failure = Some(e.to_string()),
+            }
         }
-        if batch.iter().any(|(_, change)| matches!(change, Change::End)) {
+        let is_last = batch.iter().any(|(_, change)| matches!(change, Change::End));
+        batch.into_iter().for_each(|(_, change)| change.finish(written.failure.as_deref()));
+        progress.send_replace(written.clone());
+        if is_last {
             return;
         }
     }
@@ -405,7 +390,7 @@ fn write(
     let mut committed = None;
     for (_, change) in batch {
         match change {
-            Change::Append(entries) => {
+            Change::Append(entries, _) => {
                 let mut log = transaction.open_table(LOG)?;
                 for entry in entries {
                     log.insert(entry.log_id.index, serde_json::to_vec(&**entry)?.as_slice())?;

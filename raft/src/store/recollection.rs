@@ -6,13 +6,13 @@ use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{Decided, Metadata, MetadataCommand};
 use cluster::txn::Incarnation;
-use openraft::{EntryPayload, Vote};
+use openraft::EntryPayload;
 use redb::ReadableTable;
 
 use super::file::{COMMITTED, LOG, VOTE};
 use super::snapshot::StoredSnapshot;
 use super::{StoreError, StoreFile};
-use crate::type_config::{Entry, LogId, RaftNodeId, StoredMembership, log_index};
+use crate::type_config::{Entry, LogId, StoredMembership, Vote, log_index};
 
 /// What a node knew when it last wrote to its store.
 #[derive(Clone, Debug, Default)]
@@ -72,7 +72,7 @@ impl StoreFile {
             found.last_log = log_index(meta.last_log_id);
             found.membership = meta.last_membership;
         }
-        found.term = self.value::<Vote<RaftNodeId>>(VOTE)?.map_or(0, |vote| vote.leader_id.term);
+        found.term = self.value::<Vote>(VOTE)?.map_or(0, |vote| vote.leader_id.term);
         self.read(|transaction| {
             for entry in transaction.open_table(LOG)?.iter()? {
                 let (_, json) = entry?;

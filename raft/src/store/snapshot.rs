@@ -1,16 +1,16 @@
 //! The last snapshot, on disk: what was decided and the position it is from.
 
-use std::io::Cursor;
+use std::io;
 use std::sync::Arc;
 
 use cluster::metadata::Decided;
-use openraft::{RaftSnapshotBuilder, StorageIOError};
+use openraft::RaftSnapshotBuilder;
 use redb::ReadableTable;
 use serde::{Deserialize, Serialize};
 
 use super::file::{SNAPSHOT, VALUES, put};
 use super::{StoreError, StoreFile};
-use crate::type_config::{Snapshot, SnapshotMeta, StorageError, TypeConfig};
+use crate::type_config::{Snapshot, SnapshotMeta, TypeConfig};
 
 /// What is kept under [`SNAPSHOT`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,8 +47,7 @@ impl StoredSnapshot {
 
     /// Serializes the snapshot for openraft.
     pub(super) fn to_snapshot(&self) -> Result<Snapshot, StoreError> {
-        let bytes = serde_json::to_vec(&self.decided)?;
-        Ok(Snapshot { meta: self.meta.clone(), snapshot: Box::new(Cursor::new(bytes)) })
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: serde_json::to_vec(&self.decided)? })
     }
 }
 
@@ -59,16 +58,12 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        let signature = self.state.meta.signature();
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let state = self.state.clone();
-        let built = match state.clone().save(&self.file).await {
-            // Not on the Raft thread: it may take longer than a heartbeat may.
-            Ok(()) => tokio::task::spawn_blocking(move || state.to_snapshot())
-                .await
-                .unwrap_or(Err(StoreError::GivenUp)),
-            Err(e) => Err(e),
-        };
-        built.map_err(|e| StorageIOError::write_snapshot(Some(signature), &e).into())
+        state.clone().save(&self.file).await?;
+        // Not on the Raft thread: it may take longer than a heartbeat may.
+        Ok(tokio::task::spawn_blocking(move || state.to_snapshot()).await??)
     }
 }

@@ -1,19 +1,20 @@
 //! openraft's state machine around [`Metadata`].
 
-use std::io::Cursor;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cluster::LogIndex;
 use cluster::metadata::{Decided, Metadata, MetadataCommand, Outcome};
 use cluster::row_log::RowLogs;
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, EntryPayload, OptionalSend, StorageIOError};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
 use super::snapshot::{SnapshotBuilder, StoredSnapshot};
 use super::{Journal, StoreError, StoreFile};
 use crate::type_config::{
-    Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig, log_index,
+    Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_index,
 };
 
 /// The state after applying everything up to `index`, 0 if nothing.
@@ -109,56 +110,44 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.last_applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        if let Some(last) = entries.last() {
-            // The leader counts itself among those that have an entry before it is
-            // on its disk.
-            let on_disk = self.journal.on_disk(last.log_id.index).await;
-            on_disk.map_err(|e| StorageIOError::apply(last.log_id, AnyError::new(&e)))?;
+        let entries: Vec<_> = entries.try_collect().await?;
+        if let Some((last, _)) = entries.last() {
+            // Other nodes may be the majority that has an entry. This one acts only on what a restart finds in its log.
+            self.journal.on_disk(last.log_id.index).await?;
         }
-        let outcomes = entries.into_iter().map(|entry| self.apply_entry(entry)).collect();
+        let mut answers = Vec::new();
+        for (entry, responder) in entries {
+            let outcome = self.apply_entry(entry);
+            answers.extend(responder.map(|responder| (responder, outcome)));
+        }
+        // A client that has its answer finds the entry applied.
         self.publish();
-        Ok(outcomes)
+        answers.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let snapshot_id = match self.last_applied {
-            Some(id) => format!("{}-{}", id.leader_id, id.index),
-            None => "empty".to_owned(),
-        };
         let (last_log_id, last_membership) = (self.last_applied, self.membership.clone());
-        let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
+        let meta = SnapshotMeta { last_log_id, last_membership };
         let state = Arc::new(StoredSnapshot { meta, decided: self.decided.lock().clone() });
         SnapshotBuilder { file: self.file.clone(), state }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let failed = |source: AnyError| -> StorageError {
-            StorageIOError::write_snapshot(Some(meta.signature()), source).into()
-        };
-        let decided: Decided =
-            serde_json::from_slice(snapshot.get_ref()).map_err(|e| failed(AnyError::new(&e)))?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, json: Vec<u8>) -> io::Result<()> {
+        let decided: Decided = serde_json::from_slice(&json)?;
         let stored = Arc::new(StoredSnapshot { meta: meta.clone(), decided: decided.clone() });
-        stored.save(&self.file).await.map_err(|e| failed(AnyError::new(&e)))?;
+        stored.save(&self.file).await?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         *self.decided.lock() = decided;
@@ -167,9 +156,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let kept = StoredSnapshot::load(&self.file);
-        let snapshot = kept.and_then(|kept| kept.map(|kept| kept.to_snapshot()).transpose());
-        snapshot.map_err(|e| StorageIOError::read_snapshot(None, &e).into())
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(StoredSnapshot::load(&self.file)?.map(|kept| kept.to_snapshot()).transpose()?)
     }
 }

@@ -4,7 +4,7 @@ use cluster::metadata::MetadataCommand;
 use cluster::{LogIndex, NodeId};
 use raft::{RaftError, RaftState, Request, Response};
 
-use crate::stage::{Stage, eventually};
+use crate::stage::{Stage, connstr, eventually};
 
 fn activate(node: u32) -> MetadataCommand {
     MetadataCommand::ActivateNode { node: NodeId(node) }
@@ -94,6 +94,19 @@ fn a_voter_that_returns_does_not_depose_the_leader() {
         let status = stage.node(number).status();
         assert_eq!((status.leader, status.term), (Some(NodeId(1)), term), "node {number}");
     }
+}
+
+#[test]
+fn heartbeats_go_on_beside_a_connection_that_hangs() {
+    let stage = Stage::cluster(3);
+    stage.agreed(&[1, 2, 3], stage.node(3).confirm().expect("confirmed"));
+    let hanging = stage.net.hang_next_call_to(3);
+    let since = std::time::Instant::now();
+    eventually("node 3 gets heartbeats", || {
+        let calls = stage.net.calls_within(since, std::time::Instant::now());
+        (calls.iter().filter(|call| call.to == connstr(3)).count() >= 3).then_some(())
+    });
+    assert!(hanging.upgrade().is_some(), "they have waited for the connection's timeout");
 }
 
 #[test]

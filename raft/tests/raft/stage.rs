@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
@@ -58,6 +58,8 @@ pub struct Net {
     cut_off: Mutex<HashSet<String>>,
     /// Nodes that can call others but cannot be called.
     deaf: Mutex<HashSet<String>>,
+    /// The node whose next call hangs, and what that call holds until its connection is given up.
+    trap: Mutex<Option<(String, Arc<()>)>>,
     calls: Mutex<Vec<Call>>,
     /// The bandwidth of each connection; unlimited if 0.
     pub bytes_per_milli: AtomicU64,
@@ -67,6 +69,7 @@ pub struct Net {
 #[derive(Clone)]
 pub struct Call {
     pub from: String,
+    pub to: String,
     pub begun: Instant,
     pub answered: Instant,
 }
@@ -87,6 +90,14 @@ impl Net {
 
     pub fn deafen(&self, node: u32) {
         self.deaf.lock().expect("not poisoned").insert(connstr(node));
+    }
+
+    /// Lets the next call to a node hang. The result can be upgraded until the caller gives that connection up.
+    pub fn hang_next_call_to(&self, node: u32) -> Weak<()> {
+        let held = Arc::new(());
+        let watched = Arc::downgrade(&held);
+        *self.trap.lock().expect("not poisoned") = Some((connstr(node), held));
+        watched
     }
 
     /// Those that began and were answered in that time.
@@ -135,6 +146,10 @@ struct Wire {
 impl Wire {
     async fn exchange(&mut self, frame: Vec<u8>) -> io::Result<Vec<u8>> {
         self.net.allows(&self.own, &self.peer)?;
+        let trap = self.net.trap.lock().expect("not poisoned").take_if(|(to, _)| *to == self.peer);
+        if let Some(_held) = trap {
+            std::future::pending::<()>().await;
+        }
         let bandwidth = self.net.bytes_per_milli.load(Ordering::Relaxed);
         if let Some(millis) = (frame.len() as u64).checked_div(bandwidth) {
             tokio::time::sleep(Duration::from_millis(millis)).await;
@@ -164,7 +179,12 @@ impl PeerConnection for Wire {
             let begun = Instant::now();
             let reply = self.exchange(frame).await;
             self.broken = reply.is_err();
-            let call = Call { from: self.own.clone(), begun, answered: Instant::now() };
+            let call = Call {
+                from: self.own.clone(),
+                to: self.peer.clone(),
+                begun,
+                answered: Instant::now(),
+            };
             self.net.calls.lock().expect("not poisoned").push(call);
             reply
         })
@@ -177,7 +197,7 @@ impl PeerConnection for Wire {
     }
 }
 
-fn connstr(node: u32) -> String {
+pub fn connstr(node: u32) -> String {
     format!("host=n{node} port=5432 dbname=postgres")
 }
 

@@ -7,9 +7,11 @@ use std::time::Duration;
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState};
 use cluster::{LogMember, NodeId, VoterChange, next_voter_change};
 use openraft::ChangeMembers;
+use openraft::rt::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
-use crate::runtime::{Raft, millis, percent};
+use crate::machine::Raft;
+use crate::runtime::{millis, percent};
 use crate::world::World;
 
 /// For one change of the membership.
@@ -62,7 +64,7 @@ async fn mark(world: &World, leader: u64, metadata: &Metadata) {
 }
 
 fn members(raft: &Raft, leader: u64, metadata: &Metadata) -> Vec<LogMember> {
-    let metrics = raft.metrics().borrow().clone();
+    let metrics = raft.metrics().borrow_watched().clone();
     let membership = metrics.membership_config.membership();
     let voters: BTreeSet<_> = membership.voter_ids().collect();
     let last = metrics.last_log_index.unwrap_or(0);
@@ -81,7 +83,7 @@ async fn change_voters(raft: &Raft, change: VoterChange) {
     let change = match change {
         VoterChange::Promote(id) => ChangeMembers::AddVoterIds([id.0.into()].into()),
         VoterChange::Dismiss(id) => {
-            let members = raft.metrics().borrow().membership_config.membership().clone();
+            let members = raft.metrics().borrow_watched().membership_config.membership().clone();
             let voters = members.voter_ids().filter(|voter| *voter != u64::from(id.0));
             ChangeMembers::ReplaceAllVoters(voters.collect())
         }

@@ -1,25 +1,25 @@
 //! A node's disk: what survives it, and where it crashes. Entries come on it
-//! behind what Raft sees, as in our store: see `raft/src/store/journal.rs` for who
-//! waits for that.
+//! behind what Raft sees, as in our store (`raft/src/store/journal.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::future::pending;
+use std::io;
 use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, Vote};
-use tokio::sync::{Notify, watch};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::runtime::{Entry, LogId, Simulated, SnapshotMeta, StorageError, millis, percent};
+use crate::runtime::{Entry, LogId, Simulated, SnapshotMeta, Vote, millis, percent};
 
 /// What is on it.
 #[derive(Default)]
 pub struct Durable {
-    vote: Option<Vote<u64>>,
+    vote: Option<Vote>,
     committed: Option<LogId>,
     log: BTreeMap<u64, Entry>,
     purged: Option<LogId>,
@@ -37,7 +37,8 @@ pub struct Incarnation {
     content: Arc<Mutex<Durable>>,
     log: Mutex<Present>,
     /// Up to which change the disk has the log.
-    written: watch::Sender<u64>,
+    written: AtomicU64,
+    progress: Notify,
     queued: Notify,
 }
 
@@ -46,7 +47,7 @@ type Change = Box<dyn FnOnce(&mut Durable) + Send>;
 /// The log as Raft sees it.
 #[derive(Default)]
 struct Present {
-    vote: Option<Vote<u64>>,
+    vote: Option<Vote>,
     committed: Option<LogId>,
     /// Each with the number of the change that writes it.
     log: BTreeMap<u64, (Entry, u64)>,
@@ -64,23 +65,28 @@ impl Present {
 }
 
 impl Incarnation {
-    /// Goes on with what is on the disk. A node that led leads no more: what it had
-    /// sent to others it may have forgotten.
+    /// Goes on with what is on the disk.
     pub fn begin(node: u64, number: u64, content: Arc<Mutex<Durable>>) -> Arc<Self> {
         let (alive, fuse) = (AtomicBool::new(true), AtomicU64::new(0));
         let log = {
             let disk = content.lock().expect("not poisoned");
-            let vote = disk.vote.map(|vote| match vote.leader_id.node_id == node {
-                true => Vote::new(vote.leader_id.term, node),
-                false => vote,
-            });
             let log = disk.log.iter().map(|(index, entry)| (*index, (entry.clone(), 0))).collect();
-            let (committed, purged) = (disk.committed, disk.purged);
+            let (vote, committed, purged) = (disk.vote, disk.committed, disk.purged);
             Present { vote, committed, log, purged, ..Present::default() }
         };
-        let (log, written, queued) = (Mutex::new(log), watch::Sender::new(0), Notify::new());
-        let incarnation =
-            Arc::new(Incarnation { node, number, alive, fuse, content, log, written, queued });
+        let (log, written, queued) = (Mutex::new(log), AtomicU64::new(0), Notify::new());
+        let progress = Notify::new();
+        let incarnation = Arc::new(Incarnation {
+            node,
+            number,
+            alive,
+            fuse,
+            content,
+            log,
+            written,
+            progress,
+            queued,
+        });
         tokio::spawn(write_log(incarnation.clone()));
         incarnation
     }
@@ -91,8 +97,9 @@ impl Incarnation {
 
     /// Never returns to an incarnation that ends before.
     async fn reach(&self, number: u64) {
-        let mut written = self.written.subscribe();
-        written.wait_for(|it| *it >= number).await.expect("the incarnation holds the sender");
+        while self.written.load(Ordering::Relaxed) < number {
+            self.progress.notified().await;
+        }
     }
 
     /// Waits until entries up to `index` are on the disk.
@@ -150,7 +157,8 @@ async fn write_log(incarnation: Arc<Incarnation>) {
             continue;
         }
         incarnation.write(|disk| changes.into_iter().for_each(|change| change(disk))).await;
-        incarnation.written.send_replace(number);
+        incarnation.written.store(number, Ordering::Relaxed);
+        incarnation.progress.notify_waiters();
     }
 }
 
@@ -167,10 +175,14 @@ impl Log {
 }
 
 impl RaftLogReader<Simulated> for Log {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.0.present().vote)
+    }
+
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         if !self.0.is_alive() {
             pending::<()>().await;
         }
@@ -181,7 +193,7 @@ impl RaftLogReader<Simulated> for Log {
 impl RaftLogStorage<Simulated> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Simulated>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Simulated>> {
         let present = self.0.present();
         let last = present.log.values().next_back().map(|(entry, _)| entry.log_id);
         let last_purged_log_id = present.purged;
@@ -192,7 +204,7 @@ impl RaftLogStorage<Simulated> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = Some(*vote);
         let number = self.change(|present| {
             present.vote = vote;
@@ -202,11 +214,7 @@ impl RaftLogStorage<Simulated> for Log {
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError> {
-        Ok(self.0.present().vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.change(|present| {
             present.committed = committed;
             present.change(move |disk| disk.committed = committed)
@@ -214,21 +222,16 @@ impl RaftLogStorage<Simulated> for Log {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.0.present().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Simulated>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Simulated>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let is_awaited = entries.iter().any(|it| matches!(it.payload, EntryPayload::Membership(_)));
         let number = self.change(|present| {
             let written = entries.clone();
             let number = present
@@ -236,36 +239,31 @@ impl RaftLogStorage<Simulated> for Log {
             present.log.extend(entries.into_iter().map(|e| (e.log_id.index, (e, number))));
             number
         });
-        if is_awaited {
-            self.0.reach(number).await;
-        }
-        callback.log_io_completed(Ok(()));
-        Ok(())
-    }
-
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.change(|present| {
-            present.log.split_off(&log_id.index);
-            present.change(move |disk| drop(disk.log.split_off(&log_id.index)))
+        let incarnation = self.0.clone();
+        tokio::spawn(async move {
+            incarnation.reach(number).await;
+            callback.io_completed(Ok(()));
         });
         Ok(())
     }
 
-    /// Like our store it waits for the snapshot that makes the log superfluous.
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let covers = |disk: &Durable| {
-            disk.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id) >= Some(log_id)
-        };
-        while !self.0.read(covers) {
-            sleep(millis(1, 3)).await;
-            if !self.0.is_alive() {
-                pending::<()>().await;
-            }
-        }
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let since = last.map_or(0, |last| last.index + 1);
+        self.change(|present| {
+            present.log.split_off(&since);
+            present.change(move |disk| drop(disk.log.split_off(&since)))
+        });
+        Ok(())
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         self.change(|present| {
             present.log.retain(|index, _| *index > log_id.index);
             present.purged = Some(log_id);
             present.change(move |disk| {
+                // Our store relies on this. A panic here ends the disk, and the run with it.
+                let covered = disk.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
+                assert!(covered >= Some(log_id), "purged what no snapshot on disk holds");
                 disk.log.retain(|index, _| *index > log_id.index);
                 disk.purged = Some(log_id);
             })

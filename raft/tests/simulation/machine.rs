@@ -1,17 +1,18 @@
 //! The state machine: the real one, in memory, with its snapshots on disk.
 
-use std::io::Cursor;
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use cluster::metadata::{Metadata, Outcome};
-use openraft::storage::RaftStateMachine;
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
 use crate::check::Ledger;
 use crate::disk::Incarnation;
-use crate::runtime::{
-    Entry, LogId, Simulated, Snapshot, SnapshotMeta, StorageError, StoredMembership,
-};
+use crate::runtime::{LogId, Simulated, Snapshot, SnapshotMeta, StoredMembership};
+
+pub type Raft = openraft::Raft<Simulated, Machine>;
 
 /// What a node has applied, to be looked at from outside.
 #[derive(Clone, Default)]
@@ -26,10 +27,6 @@ pub struct Machine {
     shown: Arc<Mutex<Applied>>,
     last_applied: Option<LogId>,
     membership: StoredMembership,
-}
-
-fn snapshot(meta: SnapshotMeta, bytes: Vec<u8>) -> Snapshot {
-    Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) }
 }
 
 impl Machine {
@@ -55,26 +52,25 @@ impl Machine {
 }
 
 impl RaftStateMachine<Simulated> for Machine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.last_applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Simulated>>> + Unpin + OptionalSend,
     {
         // An incarnation that is over shows nothing: the next one begins with its snapshot.
         if !self.incarnation.is_alive() {
             std::future::pending::<()>().await;
         }
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        self.incarnation.on_disk(entries.last().map_or(0, |last| last.log_id.index)).await;
+        let entries: Vec<_> = entries.try_collect().await?;
+        self.incarnation.on_disk(entries.last().map_or(0, |(last, _)| last.log_id.index)).await;
         let mut shown = self.shown.lock().expect("not poisoned");
-        let mut outcomes = Vec::new();
-        for entry in entries {
+        for (entry, responder) in entries {
             self.last_applied = Some(entry.log_id);
             let outcome = match &entry.payload {
                 EntryPayload::Blank => Outcome::Applied,
@@ -85,32 +81,23 @@ impl RaftStateMachine<Simulated> for Machine {
                 }
             };
             self.ledger.note(self.incarnation.node, &entry, &outcome);
-            outcomes.push(outcome);
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
         }
         shown.index = self.last_applied.map_or(0, |id| id.index);
-        Ok(outcomes)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        let snapshot_id =
-            format!("{}-{}", self.incarnation.node, self.last_applied.map_or(0, |id| id.index));
         let (last_log_id, last_membership) = (self.last_applied, self.membership.clone());
         let bytes =
             serde_json::to_vec(&self.shown.lock().expect("not poisoned").metadata).expect("JSON");
-        let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id };
+        let meta = SnapshotMeta { last_log_id, last_membership };
         Builder { incarnation: self.incarnation.clone(), meta, bytes }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let bytes = snapshot.into_inner();
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Vec<u8>) -> io::Result<()> {
         let metadata = serde_json::from_slice(&bytes).expect("JSON");
         let kept = (meta.clone(), bytes);
         self.incarnation.write(|disk| disk.snapshot = Some(kept)).await;
@@ -121,9 +108,9 @@ impl RaftStateMachine<Simulated> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let kept = self.incarnation.read(|disk| disk.snapshot.clone());
-        Ok(kept.map(|(meta, bytes)| snapshot(meta, bytes)))
+        Ok(kept.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 
@@ -134,7 +121,9 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<Simulated> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (meta, bytes) = (self.meta.clone(), self.bytes.clone());
         // One that the leader sent meanwhile may be further on.
         self.incarnation
@@ -143,6 +132,6 @@ impl RaftSnapshotBuilder<Simulated> for Builder {
                 _ => disk.snapshot = Some((meta, bytes)),
             })
             .await;
-        Ok(snapshot(self.meta.clone(), self.bytes.clone()))
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: self.bytes.clone() })
     }
 }

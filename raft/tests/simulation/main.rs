@@ -18,6 +18,7 @@ mod disk;
 mod machine;
 mod network;
 mod runtime;
+mod watch;
 mod world;
 
 use world::World;

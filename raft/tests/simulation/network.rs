@@ -1,29 +1,24 @@
 //! Messages between nodes, and what befalls them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use openraft::error::{
-    Fatal, InstallSnapshotError, NetworkError, RPCError, RaftError, ReplicationClosed,
-    StreamingError, Unreachable,
-};
-use openraft::network::RPCOption;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Vote};
+use openraft::rt::WatchReceiver;
+use openraft::{BasicNode, RaftNetworkFactory};
 use tokio::time::{sleep, timeout};
 
 use crate::disk::Incarnation;
-use crate::runtime::{Raft, Simulated, Snapshot, millis, percent};
+use crate::machine::Raft;
+use crate::runtime::{Simulated, Snapshot, Vote, millis, percent};
 
 /// For an answer.
 const TIMEOUT: Duration = Duration::from_millis(800);
-
-type CallError<E> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 
 /// Who is there, and what happens between them.
 #[derive(Default)]
@@ -54,9 +49,12 @@ impl Net {
         !is_cut && !percent(weather.loss)
     }
 
-    fn target(&self, to: u64) -> Option<(Raft, Arc<Incarnation>)> {
+    fn target(&self, to: u64) -> Option<Raft> {
         let nodes = self.nodes.lock().expect("not poisoned");
-        nodes.get(&to).filter(|(_, incarnation)| incarnation.is_alive()).cloned()
+        nodes
+            .get(&to)
+            .filter(|(_, incarnation)| incarnation.is_alive())
+            .map(|(raft, _)| raft.clone())
     }
 }
 
@@ -68,29 +66,29 @@ pub struct Wire {
     pub to: u64,
 }
 
-fn lost(what: &str) -> NetworkError {
+fn lost(what: &str) -> NetworkError<Simulated> {
     NetworkError::new(&std::io::Error::other(what.to_owned()))
 }
 
 impl Wire {
     async fn ask<R, F: Future<Output = R>>(
         &self,
-        call: impl Fn(Raft, Arc<Incarnation>) -> F,
-    ) -> Result<R, NetworkError> {
+        call: impl Fn(Raft) -> F,
+    ) -> Result<R, NetworkError<Simulated>> {
         let answered = timeout(TIMEOUT, async {
             if !self.net.travel(self.incarnation.node, self.to).await
                 || !self.incarnation.is_alive()
             {
                 return std::future::pending().await;
             }
-            let Some((raft, incarnation)) = self.net.target(self.to) else {
+            let Some(raft) = self.net.target(self.to) else {
                 return Err(lost("nobody there"));
             };
             let doubled = self.net.weather.lock().expect("not poisoned").doubled;
-            let mut answer = call(raft.clone(), incarnation.clone()).await;
+            let mut answer = call(raft.clone()).await;
             if percent(doubled) {
                 sleep(millis(1, 200)).await;
-                answer = call(raft, incarnation).await;
+                answer = call(raft).await;
             }
             // An incarnation that ended meanwhile has answered nothing.
             if self.net.target(self.to).is_none()
@@ -112,62 +110,51 @@ impl RaftNetworkFactory<Simulated> for Wire {
     }
 }
 
-impl RaftNetwork<Simulated> for Wire {
+impl RaftNetworkV2<Simulated> for Wire {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Simulated>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, CallError<openraft::error::Infallible>> {
-        if let Some(committed) = rpc.leader_commit {
-            self.incarnation.on_disk(committed.index).await;
-        }
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let asked = self.ask(|raft, incarnation| {
+    ) -> Result<AppendResult<Simulated>, RPCError<Simulated>> {
+        let asked = self.ask(|raft| {
             let rpc = rpc.clone();
-            async move {
-                let answer = raft.append_entries(rpc).await;
-                incarnation.on_disk(last.map_or(0, |last| last.index)).await;
-                answer
-            }
+            async move { raft.append_entries(rpc).await }
         });
-        asked.await?.map_err(|error| lost(&error.to_string()).into())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        _rpc: InstallSnapshotRequest<Simulated>,
-        _option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<u64>, CallError<InstallSnapshotError>> {
-        Err(lost("snapshots are not sent in pieces").into())
+        Ok(match asked.await?.map_err(|error| lost(&error.to_string()))? {
+            // Our frames carry no hints.
+            Err(AppendError::Conflict { log_id, .. }) => {
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
+            other => other,
+        })
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<u64>,
+        rpc: VoteRequest<Simulated>,
         _option: RPCOption,
-    ) -> Result<VoteResponse<u64>, CallError<openraft::error::Infallible>> {
-        // Some have been asked to stand by the leader: see `raft::release_lease`.
+    ) -> Result<VoteResponse<Simulated>, RPCError<Simulated>> {
+        // Some say that the leader has asked them to stand, so that its lease is no reason to refuse them.
         let is_successor = percent(50);
-        let asked = self.ask(|raft, _| {
-            let rpc = rpc.clone();
-            async move {
-                if is_successor {
-                    raft.append_entries(raft::release_lease(rpc.vote)).await?;
-                }
-                raft.vote(rpc).await
-            }
+        let asked = self.ask(|raft| {
+            let leadership_transfer_from =
+                is_successor.then(|| raft.metrics().borrow_watched().vote);
+            let rpc = VoteRequest { leadership_transfer_from, ..rpc };
+            async move { raft.vote(rpc).await }
         });
         asked.await?.map_err(|error| lost(&error.to_string()).into())
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote<u64>,
+        vote: Vote,
         snapshot: Snapshot,
         _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Simulated, Fatal<u64>>> {
-        let asked = self.ask(|raft, _| {
+    ) -> Result<SnapshotResponse<Simulated>, StreamingError<Simulated>> {
+        let asked = self.ask(|raft| {
             let snapshot = snapshot.clone();
             async move { raft.install_full_snapshot(vote, snapshot).await }
         });

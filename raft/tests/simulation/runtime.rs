@@ -1,11 +1,12 @@
 //! openraft's runtime with a random generator of ours.
 
 use std::cell::Cell;
-use std::future::Future;
-use std::io::Cursor;
+use std::convert::Infallible;
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use openraft::type_config::alias;
+use openraft::{AsyncRuntime, OptionalSend};
+use openraft_rt_tokio::TokioRuntime;
 
 thread_local! {
     static STATE: Cell<u64> = const { Cell::new(0) };
@@ -43,27 +44,25 @@ pub fn millis(from: u64, to: u64) -> Duration {
 /// What openraft draws its election timeouts from.
 pub struct Draws;
 
-impl rand::RngCore for Draws {
-    fn next_u32(&mut self) -> u32 {
-        draw() as u32
+impl rand::TryRng for Draws {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(draw() as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        draw()
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(draw())
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         bytes.fill_with(|| draw() as u8);
-    }
-
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
-        self.fill_bytes(bytes);
         Ok(())
     }
 }
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Seeded;
+#[derive(Debug)]
+pub struct Seeded(TokioRuntime);
 
 impl AsyncRuntime for Seeded {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
@@ -74,9 +73,10 @@ impl AsyncRuntime for Seeded {
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = Draws;
-    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
-    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = crate::watch::Ordered;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -116,11 +116,12 @@ impl AsyncRuntime for Seeded {
         Draws
     }
 
-    fn oneshot<T>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>)
-    where
-        T: OptionalSend,
-    {
-        TokioRuntime::oneshot()
+    fn new(threads: usize) -> Self {
+        Seeded(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
     }
 }
 
@@ -132,10 +133,9 @@ openraft::declare_raft_types!(
         AsyncRuntime = Seeded,
 );
 
-pub type Raft = openraft::Raft<Simulated>;
-pub type LogId = openraft::LogId<u64>;
-pub type Entry = openraft::Entry<Simulated>;
-pub type StoredMembership = openraft::StoredMembership<u64, openraft::BasicNode>;
-pub type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
-pub type Snapshot = openraft::Snapshot<Simulated>;
-pub type StorageError = openraft::StorageError<u64>;
+pub type LogId = alias::LogIdOf<Simulated>;
+pub type Vote = alias::VoteOf<Simulated>;
+pub type Entry = alias::EntryOf<Simulated>;
+pub type StoredMembership = alias::StoredMembershipOf<Simulated>;
+pub type SnapshotMeta = alias::SnapshotMetaOf<Simulated>;
+pub type Snapshot = alias::SnapshotOf<Simulated, Vec<u8>>;

@@ -11,14 +11,15 @@ use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Outcome};
 use cluster::txn::Incarnation as ServerIncarnation;
 use cluster::{ClusterId, FEW_VOTERS, NodeId, SystemIdentifier};
+use openraft::rt::WatchReceiver;
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::check::Ledger;
 use crate::disk::{Durable, Incarnation, Log};
-use crate::machine::{Applied, Machine};
+use crate::machine::{Applied, Machine, Raft};
 use crate::network::{Net, Weather, Wire};
-use crate::runtime::{Raft, below, millis, percent};
+use crate::runtime::{below, millis, percent};
 use crate::{caretaker, clients};
 
 /// How long a world lives before it is healed.
@@ -131,15 +132,15 @@ impl World {
         let nodes = self.net.nodes.lock().expect("not poisoned");
         let alive = nodes.iter().filter(|(_, (_, incarnation))| incarnation.is_alive());
         let all = alive.map(|(node, (raft, _))| (*node, raft.clone()));
-        all.filter(|(_, raft)| raft.metrics().borrow().state.is_leader()).collect()
+        all.filter(|(_, raft)| raft.metrics().borrow_watched().state.is_leader()).collect()
     }
 
     /// Has some voter stand for election while there is a leader, as its heir.
     pub async fn bring_forward(&self) {
         let successor = 1 + below(self.size);
         let (raft, incarnation) = self.net.nodes.lock().expect("not poisoned")[&successor].clone();
-        if incarnation.is_alive() && !raft.metrics().borrow().state.is_leader() {
-            raft.trigger().elect().await.expect("it runs");
+        if incarnation.is_alive() && !raft.metrics().borrow_watched().state.is_leader() {
+            raft.trigger().elect(false).await.expect("it runs");
         }
     }
 
@@ -200,7 +201,7 @@ impl World {
             election_timeout_max: 800,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(25),
             max_in_snapshot_log_to_keep: 8,
-            replication_lag_threshold: 50,
+            enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };
         let wire = Wire { net: self.net.clone(), incarnation: incarnation.clone(), to: node };
@@ -229,7 +230,7 @@ impl World {
     /// Has whoever leads append a command. `None` if the outcome is unknown.
     pub async fn propose(&self, command: MetadataCommand) -> Option<Outcome> {
         let at = 1 + below(self.size);
-        let leader = self.raft(at).metrics().borrow().current_leader.unwrap_or(at);
+        let leader = self.raft(at).metrics().borrow_watched().current_leader.unwrap_or(at);
         let (raft, incarnation) = {
             let nodes = self.net.nodes.lock().expect("not poisoned");
             nodes[&leader].clone()

@@ -14,7 +14,6 @@ use pg::compat::{self, raw};
 use pg::memory::ContextGuard;
 use pg::strings::text_of;
 use pg::{Error, Report, callback};
-use pgrx::varlena::{varatt_is_1b_e, varatt_is_4b_c};
 use pgrx::{PgMemoryContexts, PgSqlErrorCode, pg_sys};
 
 use super::files;
@@ -76,7 +75,7 @@ pub unsafe extern "C-unwind" fn scatter(call: pg_sys::FunctionCallInfo) -> pg_sy
             let mut value = argument.value;
             if s.may_be_long[column] && !argument.isnull {
                 let long: *mut pg_sys::varlena = value.cast_mut_ptr();
-                if varatt_is_1b_e(long) || varatt_is_4b_c(long) {
+                if pg_sys::VARATT_IS_EXTERNAL!(long) || pg_sys::VARATT_IS_COMPRESSED!(long) {
                     value = pg_sys::Datum::from(raw::pg_detoast_datum_packed(long));
                 }
             }

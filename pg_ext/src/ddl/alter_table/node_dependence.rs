@@ -86,7 +86,8 @@ unsafe fn is_written_in_c(function: Oid) -> bool {
     unsafe {
         let tuple =
             pg_sys::SearchSysCache1(pg_sys::SysCacheIdentifier::PROCOID as i32, function.into());
-        let language = (*pg_sys::heap_tuple_get_struct::<pg_sys::FormData_pg_proc>(tuple)).prolang;
+        let language =
+            (*pg_sys::GETSTRUCT!(tuple).get().cast::<pg_sys::FormData_pg_proc>()).prolang;
         pg_sys::ReleaseSysCache(tuple);
         ["c", "internal"].contains(&text_of(pg_sys::get_language_name(language, false)).as_str())
     }

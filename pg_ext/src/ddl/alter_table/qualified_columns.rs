@@ -4,8 +4,8 @@
 #![allow(unsafe_code)]
 
 use pg::lists::cells;
+use pg::nodes::is_a;
 use pg::strings::text_of;
-use pgrx::is_a;
 use pgrx::pg_sys::{self, AlterTableStmt, ColumnRef, Constraint, NodeTag};
 
 use crate::ddl::common::parse_tree::column_references;

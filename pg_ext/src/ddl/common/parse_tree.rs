@@ -31,7 +31,7 @@ pub unsafe fn column_references(expression: *mut Node) -> Vec<*mut pg_sys::Colum
     unsafe extern "C-unwind" fn collect(node: *mut Node, found: *mut c_void) -> bool {
         // SAFETY: `found` is the vector below, and the walker accepts null.
         unsafe {
-            if pgrx::is_a(node, pg_sys::NodeTag::T_ColumnRef) {
+            if pg::nodes::is_a(node, pg_sys::NodeTag::T_ColumnRef) {
                 (*found.cast::<Vec<*mut pg_sys::ColumnRef>>()).push(node.cast());
             }
             pg_sys::raw_expression_tree_walker(node, Some(collect), found)

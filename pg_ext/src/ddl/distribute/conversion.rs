@@ -175,7 +175,7 @@ impl Change {
         })?;
         send::send_to_all(&NodeCommand::CreateTable(bare))?;
         // SAFETY: the transaction has locked the old table.
-        if unsafe { PgRelation::open(self.rel) }.rd_createSubid == 0 {
+        if pg::relation::entry(&unsafe { PgRelation::open(self.rel) }).rd_createSubid == 0 {
             record_cutover(&self.definition.qualified_name())?;
         }
         self.sources.iter().try_for_each(|rows| copy_rows(rows, &self.definition))?;

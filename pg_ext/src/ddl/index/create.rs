@@ -118,7 +118,7 @@ unsafe fn refuse_whole_row(
     let reads_whole_row = unsafe {
         let is_whole_row = |reference: *mut pg_sys::ColumnRef| {
             let fields = (*reference).fields;
-            cells(fields).any(|it| pgrx::is_a(it, pg_sys::NodeTag::T_A_Star))
+            cells(fields).any(|it| pg::nodes::is_a(it, pg_sys::NodeTag::T_A_Star))
                 || strings_of(fields) == [table.as_str()]
                     && syscache::column_number(parent, &table) == 0
         };

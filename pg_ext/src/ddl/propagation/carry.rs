@@ -427,7 +427,7 @@ impl CarriedHere {
             alter::check_key_values(rel, &self.values)?;
             check_quoted_oids(rel, &carried.statement)?;
             carried.new_constraints = new_constraints(rel, &self.constraints_before)?;
-            align(Some(rel).filter(|_| !carried.is_about_several))?;
+            align((!carried.is_about_several).then_some(rel))?;
             all_triggers::finish(rel, carried.enables_keys)?;
             foreign_keys::follow()?;
             share_used_sequences(rel)?;
@@ -515,7 +515,7 @@ pub fn apply(carried: &CarriedStatement) -> Result<(), Report> {
     aside.as_ref().map_or(Ok(()), Aside::put_back)?;
     carried.moved.as_deref().map_or(Ok(()), tablespace::move_partitions)?;
     if let Some(rel) = rel {
-        align(Some(rel).filter(|_| !carried.is_about_several))?;
+        align((!carried.is_about_several).then_some(rel))?;
         all_triggers::finish(rel, carried.enables_keys)?;
         foreign_keys::follow()?;
         // The coordinator does not know the keys of this node's ordinary tables.
@@ -630,5 +630,5 @@ fn not_on_sharded(tag: &str, why: &str) -> Report {
 #[allow(unsafe_code)]
 unsafe fn as_lock(statement: *mut pg_sys::Node) -> Option<pg_sys::LockStmt> {
     // SAFETY: the statement is valid, and its tag names its type.
-    unsafe { pgrx::is_a(statement, pg_sys::NodeTag::T_LockStmt).then(|| *statement.cast()) }
+    unsafe { pg::nodes::is_a(statement, pg_sys::NodeTag::T_LockStmt).then(|| *statement.cast()) }
 }

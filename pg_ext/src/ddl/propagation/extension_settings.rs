@@ -60,7 +60,7 @@ unsafe fn stored_by(statement: *mut Node) -> Vec<*mut VariableSetStmt> {
         };
         cells::<pg_sys::DefElem>(options)
             .map(|it| (*it).arg)
-            .filter(|it| pgrx::is_a(*it, NodeTag::T_VariableSetStmt))
+            .filter(|it| pg::nodes::is_a(*it, NodeTag::T_VariableSetStmt))
             .map(|it| it.cast())
             .collect()
     }

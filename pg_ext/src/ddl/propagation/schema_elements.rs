@@ -26,7 +26,7 @@ pub unsafe fn check(statement: *mut pg_sys::Node, is_part: bool) -> Result<(), R
         match (*statement).type_ {
             T_CreateSchemaStmt if settings::broadcast_ddl() => {
                 let mut all = cells((*statement.cast::<pg_sys::CreateSchemaStmt>()).schemaElts);
-                all.any(|it| pgrx::is_a(it, T_CreateSeqStmt))
+                all.any(|it| pg::nodes::is_a(it, T_CreateSeqStmt))
                     .then_some("Its sequence would give the same values on each node.")
             }
             T_GrantStmt | T_CreateTrigStmt

@@ -136,7 +136,7 @@ unsafe fn are_same(table: pg_sys::Relation, columns: &[u32], old: &Values, new: 
             let bytes = |value: Datum| {
                 let start = value.cast_mut_ptr::<u8>();
                 let length = match column.attlen {
-                    -1 => pgrx::varlena::varsize_any(start.cast()),
+                    -1 => pg_sys::VARSIZE_ANY!(start).get() as usize,
                     length => usize::try_from(length).unwrap_or(0),
                 };
                 std::slice::from_raw_parts(start, length)

@@ -62,7 +62,7 @@ unsafe extern "C-unwind" fn post_parse_analyze(
 unsafe fn is_rollback(statement: *mut pg_sys::Node) -> bool {
     // SAFETY: the cast follows the tag.
     unsafe {
-        pgrx::is_a(statement, pg_sys::NodeTag::T_TransactionStmt)
+        pg::nodes::is_a(statement, pg_sys::NodeTag::T_TransactionStmt)
             && (*statement.cast::<pg_sys::TransactionStmt>()).kind
                 == pg_sys::TransactionStmtKind::TRANS_STMT_ROLLBACK
     }

@@ -82,12 +82,13 @@ pub unsafe fn why_via_parent(query: *mut pg_sys::Query) -> Result<Option<&'stati
         let lacks_subplan = (moves_rows || actions().any(|it| it.commandType == CMD_INSERT))
             && actions().any(|it| it.commandType == CMD_UPDATE && needs_subplan(query, it));
         // A write via the parent would not fire these triggers for a row that changes its range.
-        if moves_rows && table.trigdesc.as_ref().is_some_and(fires_for_a_move) {
+        if moves_rows && pg::relation::entry(&table).trigdesc.as_ref().is_some_and(fires_for_a_move)
+        {
             return if lacks_subplan { Err(cannot_move(&table)) } else { Ok(None) };
         }
         let fires_here = |action: &pg_sys::MergeAction| {
             action.commandType != CMD_NOTHING
-                && fdw::fire_before(table.trigdesc, action.commandType)
+                && fdw::fire_before(pg::relation::entry(&table).trigdesc, action.commandType)
         };
         Ok(if lacks_subplan {
             Some("it inserts or moves rows, and updates others by a sub-select")

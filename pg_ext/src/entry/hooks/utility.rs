@@ -268,7 +268,7 @@ unsafe fn is_begin(statement: *mut pg_sys::Node) -> bool {
     use pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
     // SAFETY: the cast follows the tag.
     unsafe {
-        pgrx::is_a(statement, pg_sys::NodeTag::T_TransactionStmt)
+        pg::nodes::is_a(statement, pg_sys::NodeTag::T_TransactionStmt)
             && matches!(
                 (*statement.cast::<pg_sys::TransactionStmt>()).kind,
                 TRANS_STMT_BEGIN | TRANS_STMT_START

@@ -45,7 +45,7 @@ fn finish(
         opened => opened?,
     };
     applier.apply(&mut journal, || false, &mut |_| {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         Ok(())
     })?;
     let held = local::all()?.into_iter().filter(|held| held.source == source && held.is_complete);

@@ -143,7 +143,7 @@ impl Stream {
             pg_sys::WaitEventSetWait(self.wait, millis, &raw mut event, 1, reason);
             pg_sys::ResetLatch(pg_sys::MyLatch);
         }
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 
     /// Confirms to the source that everything up to `until` is on disk here.

@@ -117,7 +117,7 @@ impl Round {
         // PostgreSQL sends each row of a COPY as one message, so only whole lines arrive.
         while changes.append_to(&mut lines)? {
             for line in std::str::from_utf8(&lines).map_err(|_| damaged("change"))?.lines() {
-                check_for_interrupts!();
+                check_for_interrupts();
                 self.changes += 1;
                 match read(line)? {
                     // `applied` is the end of a WAL record, so a commit record is wholly before or after it.
@@ -159,7 +159,8 @@ impl Round {
 fn read(line: &str) -> Result<Change, Report> {
     let digits = line.strip_prefix(r"\\x").ok_or_else(|| damaged("change"))?.as_bytes();
     let digit = |byte: u8| (byte as char).to_digit(16).map(|d| d as u8);
-    let bytes = digits.chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?));
+    let bytes =
+        digits.as_chunks::<2>().0.iter().map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?));
     let bytes = bytes.collect::<Option<Vec<u8>>>().ok_or_else(|| damaged("change"))?;
     decode(&bytes).map_err(|error| damaged("change").detail(error.to_string()))
 }

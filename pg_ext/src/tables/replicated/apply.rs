@@ -98,8 +98,8 @@ pub unsafe extern "C-unwind" fn apply_changes_wrapper(
             let epoch = arguments[1].value.value() as u64;
             let table = TableId(arguments[2].value.value() as u64);
             let changes = pg_sys::pg_detoast_datum_packed(arguments[3].value.cast_mut_ptr());
-            let data = pgrx::varlena::vardata_any(changes);
-            let length = pgrx::varlena::varsize_any_exhdr(changes);
+            let data = pg_sys::VARDATA_ANY!(changes).get();
+            let length = pg_sys::VARSIZE_ANY_EXHDR!(changes).get() as usize;
             let _applying = Applying::begin()?;
             reports::begin_in_function();
             serving::check(coordinator)?;
@@ -223,7 +223,7 @@ impl Target {
             let scan = pg_sys::table_beginscan(self.table.relation, snapshot, 0, no_keys);
             let forward = pg_sys::ScanDirection::ForwardScanDirection;
             while pg_sys::table_scan_getnextslot(scan, forward, self.table.found) {
-                check_for_interrupts!();
+                check_for_interrupts();
                 self.table.delete();
             }
             pg_sys::table_endscan(scan);
@@ -238,7 +238,7 @@ impl Target {
         // it points into is given back.
         unsafe {
             while let Some((code, rest)) = changes.split_first() {
-                check_for_interrupts!();
+                check_for_interrupts();
                 changes = rest;
                 let Some(change) = Change::of_code(*code) else {
                     return Err(Report::new(

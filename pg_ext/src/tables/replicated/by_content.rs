@@ -67,7 +67,7 @@ impl Found {
             let forward = pg_sys::ScanDirection::ForwardScanDirection;
             let mut awaited = None;
             while pg_sys::table_scan_getnextslot(scan, forward, slot) {
-                check_for_interrupts!();
+                check_for_interrupts();
                 writer.bytes.clear();
                 writer.row(slot)?;
                 let Some(places) = self.places.get_mut(&fdw::digest(&writer.bytes)) else {
@@ -162,7 +162,7 @@ pub unsafe fn present_rows(
         let scan = pg_sys::table_beginscan(relation, snapshot, 0, std::ptr::null_mut());
         let forward = pg_sys::ScanDirection::ForwardScanDirection;
         while pg_sys::table_scan_getnextslot(scan, forward, slot) {
-            check_for_interrupts!();
+            check_for_interrupts();
             let start = writer.bytes.len();
             writer.bytes.push(Change::Insert.code());
             writer.row(slot)?;

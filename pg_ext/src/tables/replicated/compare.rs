@@ -224,7 +224,7 @@ unsafe fn each_row(
         let scan = pg_sys::table_beginscan(relation, snapshot, 0, std::ptr::null_mut());
         let forward = pg_sys::ScanDirection::ForwardScanDirection;
         while pg_sys::table_scan_getnextslot(scan, forward, slot) {
-            check_for_interrupts!();
+            check_for_interrupts();
             visit(&mut writer, slot)?;
         }
         pg_sys::table_endscan(scan);

@@ -88,7 +88,7 @@ pub unsafe fn changes_a_value_twice(
                 Ok::<_, Report>((image, hash_by_equality(row, &columns).unwrap_or(image)))
             };
             while let Some(before) = old.next() {
-                check_for_interrupts!();
+                check_for_interrupts();
                 let after = new.as_mut().and_then(|new| new.next());
                 let (before, after) = (hash(before)?, after.map(&mut hash).transpose()?);
                 if Some(before) != after {
@@ -148,7 +148,7 @@ unsafe fn has_any_key(
         let found = pg_sys::table_slot_create(relation, null_mut());
         let mut is_there = false;
         while !is_there && let Some(row) = rows.next() {
-            check_for_interrupts!();
+            check_for_interrupts();
             pg_sys::slot_getallattrs(row);
             is_there = pg_sys::RelationFindReplTupleByIndex(relation, index, LOCK, row, found);
         }

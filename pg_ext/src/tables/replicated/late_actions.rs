@@ -230,7 +230,7 @@ unsafe fn written_by(
         )
         .then(|| (*pg_sys::ExecFetchSlotHeapTuple(row, false, null_mut())).t_data)
         .filter(|header| {
-            let xmin = pg_sys::htup::HeapTupleHeaderGetXmin(*header);
+            let xmin = pg_sys::HeapTupleHeaderGetXmin!(*header).get().into();
             pg_sys::TransactionIdIsCurrentTransactionId(xmin)
         })
         .map(|header| pg_sys::HeapTupleHeaderGetCmin(header));

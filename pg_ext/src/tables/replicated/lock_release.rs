@@ -113,7 +113,7 @@ unsafe fn see_new_rows(statement: *mut pg_sys::QueryDesc) -> Result<bool, Report
 /// SAFETY: `rel` is a table, locked.
 unsafe fn is_in_use(rel: pg_sys::Oid) -> bool {
     // SAFETY: `rel` is a locked table. One of the references is that which is made here.
-    unsafe { PgRelation::open(rel).rd_refcnt > 1 }
+    unsafe { pg::relation::entry(&PgRelation::open(rel)).rd_refcnt > 1 }
 }
 
 /// SAFETY: `rel` is a table, locked.

@@ -51,7 +51,7 @@ pub unsafe fn each_partition(
         let mut sorted: BTreeMap<(u32, Fate), (Relation, Transition)> = BTreeMap::new();
         let mut sides = rows.map(|store| Rows::of((*table).rd_att, store));
         loop {
-            check_for_interrupts!();
+            check_for_interrupts();
             let pair = sides.each_mut().map(|rows| {
                 let row = rows.as_mut()?.next()?;
                 Some((routing.partition_of(row), row))

@@ -29,7 +29,7 @@ pub unsafe fn check(relation: pg_sys::Relation, [old, new]: Transition) -> Resul
         for (store, is_new) in [(old, false), (new, true)] {
             let Some(mut rows) = Rows::of((*relation).rd_att, store) else { continue };
             while let Some(slot) = rows.next() {
-                check_for_interrupts!();
+                check_for_interrupts();
                 pg_sys::slot_getsomeattrs_int(slot, last.number.into());
                 for column in &columns {
                     let at = column.number as usize - 1;
@@ -53,7 +53,7 @@ unsafe fn columns_of(relation: pg_sys::Relation) -> Vec<Column> {
     // SAFETY: the relation stays open; its bitmap counts attributes from the lowest system column.
     unsafe {
         let table = PgRelation::from_pg(relation);
-        let describe = |it: &pg_sys::FormData_pg_attribute| {
+        let describe = |it: pg_sys::FormData_pg_attribute| {
             let key = Key::of(relation);
             let kind = pg_sys::IndexAttrBitmapKind::INDEX_ATTR_BITMAP_KEY;
             let unique = pg_sys::RelationGetIndexAttrBitmap(relation, kind);

@@ -105,14 +105,13 @@ pub unsafe fn all_rows(
         let scan = pg_sys::table_beginscan(relation, snapshot, 0, null_mut());
         let forward = pg_sys::ScanDirection::ForwardScanDirection;
         while pg_sys::table_scan_getnextslot(scan, forward, slot) {
-            check_for_interrupts!();
+            check_for_interrupts();
             writer.bytes.push(Change::Insert.code());
             writer.row(slot)?;
             rows += 1;
             if writer.bytes.len() >= BATCH_BYTES {
                 send(&mut writer.bytes)?;
-                let block =
-                    pgrx::itemptr::item_pointer_get_block_number(&raw const (*slot).tts_tid);
+                let (block, _) = pgrx::itemptr::item_pointer_get_both((*slot).tts_tid);
                 progress.advance(std::mem::take(&mut rows), i64::from(block));
             }
         }

@@ -191,7 +191,7 @@ fn send_pieces(transaction: TransactionName, part: &mut RowPart) -> Result<(), R
                 Ok(other) => return Err(unexpected(other)),
                 // Sending a piece twice is harmless.
                 Err(RaftError::OutcomeUnknown) if Instant::now() < deadline => {
-                    check_for_interrupts!();
+                    check_for_interrupts();
                 }
                 Err(error) => return Err(no_majority(error, "write a table with a log")),
             }

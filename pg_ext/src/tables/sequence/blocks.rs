@@ -80,7 +80,9 @@ pub fn draw(rel: pg_sys::Oid, id: SequenceId, next: impl FnOnce() -> i64) -> Opt
 fn file_of(rel: pg_sys::Oid) -> u32 {
     // SAFETY: the sequence is locked for drawing or setting, and an open relation has its pg_class row.
     unsafe {
-        (*pgrx::PgRelation::with_lock(rel, pg_sys::NoLock as i32).rd_rel).relfilenode.to_u32()
+        (*pg::relation::entry(&pgrx::PgRelation::with_lock(rel, pg_sys::NoLock as i32)).rd_rel)
+            .relfilenode
+            .to_u32()
     }
 }
 

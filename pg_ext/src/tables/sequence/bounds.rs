@@ -33,7 +33,7 @@ pub fn bounds_of(sequence: &ManagedSequence) -> Result<SequenceBounds, Report> {
             )
             .detail("It may have been dropped by another transaction."));
         }
-        let row: *const SequenceRow = pg_sys::GETSTRUCT(tuple).cast();
+        let row: *const SequenceRow = pg_sys::GETSTRUCT!(tuple).get().cast();
         let bounds = SequenceBounds {
             first: sequence.first,
             increment: (*row).increment,

@@ -80,7 +80,7 @@ fn has_users_objects(catalog: Oid) -> bool {
         let scan = pg_sys::systable_beginscan(table, index, true, null_mut(), 1, &raw mut key);
         let is_any = std::iter::repeat_with(|| pg_sys::systable_getnext(scan))
             .take_while(|row| !row.is_null())
-            .map(|row| *pg_sys::GETSTRUCT(row).cast::<Oid>())
+            .map(|row| *pg_sys::GETSTRUCT!(row).get().cast::<Oid>())
             .any(|object| pg_sys::getExtensionOfObject(catalog, object) == pg_sys::InvalidOid);
         pg_sys::systable_endscan(scan);
         pg_sys::table_close(table, lock);

@@ -105,7 +105,8 @@ unsafe fn arbitrate_insert(
         let place = wrap_source(query, proposed_row(query, &table).cast());
         let row = || row_at(&table, place);
         let arguments = pg_sys::lcons(row().cast(), list_of(numbers.map(constant)));
-        let (function, row_type) = (function("arbitrate")?, (*table.rd_rel).reltype);
+        let (function, row_type) =
+            (function("arbitrate")?, (*pg::relation::entry(&table).rd_rel).reltype);
         let call = make_call(function, row_type, arguments);
         let conditions = conditions(query, target, &table, |column| field_of(row(), column));
         let mut when = PgBox::<pg_sys::CaseWhen>::alloc_node(NodeTag::T_CaseWhen);
@@ -122,7 +123,10 @@ unsafe fn arbitrate_insert(
 /// The one column of a subquery that [`wrap_source`] has put at a place of the range table.
 fn row_at(table: &PgRelation, place: i32) -> *mut Node {
     // SAFETY: the table is open; guarded.
-    unsafe { pg_sys::makeVar(place, 1, (*table.rd_rel).reltype, -1, InvalidOid, 0).cast() }
+    unsafe {
+        pg_sys::makeVar(place, 1, (*pg::relation::entry(table).rd_rel).reltype, -1, InvalidOid, 0)
+            .cast()
+    }
 }
 
 fn field_of(row: *mut Node, column: &pg_sys::FormData_pg_attribute) -> *mut Node {
@@ -178,7 +182,7 @@ unsafe fn obstacle(
 ) -> Option<&'static str> {
     // SAFETY: `query` is a valid query tree; the parser puts references to the range table into an INSERT's FROM.
     unsafe {
-        let columns = attributes(table.rd_att);
+        let columns = attributes(pg::relation::entry(table).rd_att);
         let is_generated = |key: &Rc<Key>| {
             let is_read =
                 |number| key.is_computed || key.columns.iter().any(|it| it.number == number);
@@ -193,7 +197,11 @@ unsafe fn obstacle(
             }
             _ => false,
         };
-        if table.trigdesc.as_ref().is_some_and(|triggers| triggers.trig_insert_before_row) {
+        if pg::relation::entry(table)
+            .trigdesc
+            .as_ref()
+            .is_some_and(|triggers| triggers.trig_insert_before_row)
+        {
             Some("A trigger BEFORE INSERT may change the key.")
         } else if keys.iter().any(is_generated) {
             Some("The key may depend on a generated column.")
@@ -245,8 +253,8 @@ unsafe fn proposed_row(query: *mut Query, table: &PgRelation) -> *mut pg_sys::Ro
             )
         };
         let mut row = PgBox::<pg_sys::RowExpr>::alloc_node(NodeTag::T_RowExpr);
-        row.args = list_of(attributes(table.rd_att).iter().map(value));
-        row.row_typeid = (*table.rd_rel).reltype;
+        row.args = list_of(attributes(pg::relation::entry(table).rd_att).iter().map(value));
+        row.row_typeid = (*pg::relation::entry(table).rd_rel).reltype;
         row.row_format = pg_sys::CoercionForm::COERCE_EXPLICIT_CAST;
         row.location = -1;
         row.into_pg()
@@ -315,8 +323,9 @@ unsafe fn insert_from(query: *mut Query, table: &PgRelation, place: i32) {
             let name = pg_sys::pstrdup(column.attname.data.as_ptr());
             pg_sys::makeTargetEntry(field_of(row(), column).cast(), column.attnum, name, false)
         };
-        let stored =
-            attributes(table.rd_att).iter().filter(|it| !it.attisdropped && it.attgenerated == 0);
+        let stored = attributes(pg::relation::entry(table).rd_att)
+            .iter()
+            .filter(|it| !it.attisdropped && it.attgenerated == 0);
         (*query).targetList = list_of(stored.filter(is_given).map(field));
         (*(*query).jointree).quals = is_not_null(row());
     }

@@ -126,7 +126,11 @@ unsafe fn place(
     let (table, mut row) = unsafe { (pgrx::PgRelation::open(rel), row_of(proposed)) };
     for key in keys_of(rel)?.iter().filter(|key| arbiters.contains(&key.index)) {
         // SAFETY: a row of the table.
-        let Some(entry) = (unsafe { entry_of(key, table.rd_att, &raw mut row) }) else { continue };
+        let Some(entry) =
+            (unsafe { entry_of(key, pg::relation::entry(&table).rd_att, &raw mut row) })
+        else {
+            continue;
+        };
         check_portable(key, &entry)?;
         let Some(rival) = claim(key, &entry, action)? else { continue };
         return match action {
@@ -135,10 +139,16 @@ unsafe fn place(
             Action::UpdateInPlace => Err(is_elsewhere(key)),
             // SAFETY: `row` and `moved` are rows of the open table.
             Action::Update => unsafe {
-                let moved = with_distribution_of(key, &rival, table.rd_att, &raw mut row);
+                let moved = with_distribution_of(
+                    key,
+                    &rival,
+                    pg::relation::entry(&table).rd_att,
+                    &raw mut row,
+                );
                 let is_same = |now: Entry| now[..key.width] == entry[..key.width];
                 let meets = !key.is_computed
-                    || entry_of(key, table.rd_att, &mut row_of(moved)).is_some_and(is_same);
+                    || entry_of(key, pg::relation::entry(&table).rd_att, &mut row_of(moved))
+                        .is_some_and(is_same);
                 meets.then_some(moved).ok_or_else(|| is_elsewhere(key))
             },
         };
@@ -218,7 +228,11 @@ fn has_row(key: &Key, entry: &Entry, locking: &str) -> Result<bool, Report> {
 #[allow(unsafe_code)]
 fn has_hidden_row(key: &Key, entry: &Entry) -> Result<bool, Report> {
     // SAFETY: the statement has locked the table.
-    if !key.is_computed || !unsafe { (*pgrx::PgRelation::open(key.rel).rd_rel).relrowsecurity } {
+    if !key.is_computed
+        || !unsafe {
+            (*pg::relation::entry(&pgrx::PgRelation::open(key.rel)).rd_rel).relrowsecurity
+        }
+    {
         return Ok(false);
     }
     with_settings(&[("search_path", "pg_catalog, pg_temp")], || {

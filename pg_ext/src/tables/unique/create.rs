@@ -241,7 +241,7 @@ fn create_entry_table(mut key: Key) -> Result<(), Report> {
         qualified_name(key.rel)
     ))?;
     // SAFETY: the transaction has locked the table.
-    let is_new = unsafe { PgRelation::open(key.rel) }.rd_createSubid != 0;
+    let is_new = pg::relation::entry(&unsafe { PgRelation::open(key.rel) }).rd_createSubid != 0;
     if is_new {
         return fill(&key);
     }
@@ -303,7 +303,7 @@ fn fill(key: &Key) -> Result<(), Report> {
                     let value = row.get::<pgrx::AnyElement>(1)?;
                     // SAFETY: a row of the table.
                     entries.extend(value.and_then(|it| unsafe {
-                        entry_of(key, table.rd_att, &mut row_of(it.datum()))
+                        entry_of(key, pg::relation::entry(&table).rd_att, &mut row_of(it.datum()))
                     }));
                     Ok::<_, Report>(())
                 })

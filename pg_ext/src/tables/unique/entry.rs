@@ -43,7 +43,7 @@ impl Value {
                     if column.is_array {
                         whole = without_unused_bitmap(whole.cast()).cast();
                     }
-                    (whole.cast::<u8>().cast_const(), pgrx::varlena::varsize_any(whole))
+                    (whole.cast::<u8>().cast_const(), pg_sys::VARSIZE_ANY!(whole).get() as usize)
                 }
                 -2 => {
                     let text = std::ffi::CStr::from_ptr(value.cast_mut_ptr());
@@ -185,7 +185,7 @@ pub unsafe fn row_of(value: Datum) -> pg_sys::HeapTupleData {
     // SAFETY: `value` is a composite value, and not null.
     unsafe {
         let whole = pg_sys::pg_detoast_datum(value.cast_mut_ptr());
-        let t_len = pgrx::varlena::varsize_any(whole) as u32;
+        let t_len = pg_sys::VARSIZE_ANY!(whole).get() as u32;
         pg_sys::HeapTupleData { t_len, t_data: whole.cast(), ..Default::default() }
     }
 }

@@ -21,7 +21,7 @@ const STORED: u32 = 1;
 /// The columns that a column's value is made of: itself, or those that it is generated from.
 pub fn bases_of(table: &PgRelation, number: i16) -> Vec<i16> {
     // SAFETY: the descriptor of an open table.
-    let columns = unsafe { attributes(table.rd_att) };
+    let columns = unsafe { attributes(pg::relation::entry(table).rd_att) };
     match columns.iter().find(|it| it.attnum == number).and_then(|it| generation(table, it)) {
         // SAFETY: an expression that PostgreSQL has read from its catalogue.
         Some(expression) => unsafe { OwnColumn::numbers_in(expression, STORED) },
@@ -48,8 +48,10 @@ pub unsafe fn conditions(
 ) -> Vec<*mut Node> {
     // SAFETY: `query` is a valid query tree; guarded calls that make nodes or copy them.
     unsafe {
-        let columns: Vec<_> =
-            attributes(table.rd_att).iter().filter(|it| !it.attisdropped).collect();
+        let columns: Vec<_> = attributes(pg::relation::entry(table).rd_att)
+            .iter()
+            .filter(|it| !it.attisdropped)
+            .collect();
         let row = |value: &dyn Fn(&FormData_pg_attribute) -> *mut Node| {
             list_of(columns.iter().map(|column| {
                 pg_sys::makeTargetEntry(value(column).cast(), column.attnum, null_mut(), false)

@@ -193,7 +193,10 @@ unsafe fn may_move_rows(part: *mut Query) -> Result<bool, Report> {
             let table = pgrx::PgRelation::open(rel);
             // The text of a trigger need not show that it changes the column.
             if (*part).commandType != CmdType::CMD_UPDATE
-                || table.trigdesc.as_ref().is_some_and(|it| it.trig_update_before_row)
+                || pg::relation::entry(&table)
+                    .trigdesc
+                    .as_ref()
+                    .is_some_and(|it| it.trig_update_before_row)
             {
                 return Ok(true);
             }

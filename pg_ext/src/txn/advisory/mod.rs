@@ -131,7 +131,7 @@ fn pending_cancel() -> Result<(), Report> {
         return Ok(());
     }
     run_and_roll_back(|| {
-        check_for_interrupts!();
+        check_for_interrupts();
         Ok(())
     })
 }

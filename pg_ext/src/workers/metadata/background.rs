@@ -148,7 +148,7 @@ fn wait(wake_up: &WakeUp, timeout_ms: Option<i64>) {
         );
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }
 
 /// Runs `f` with all signals blocked: threads that it starts inherit that, so

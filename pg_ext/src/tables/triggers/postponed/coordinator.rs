@@ -118,7 +118,7 @@ unsafe fn has_nested_steps(estate: *mut pg_sys::EState, table: pg_sys::Oid) -> b
         fdw::has_effects(estate)
             || [CMD_INSERT, CMD_UPDATE, CMD_DELETE]
                 .into_iter()
-                .any(|command| fdw::fire_before(table.trigdesc, command))
+                .any(|command| fdw::fire_before(pg::relation::entry(&table).trigdesc, command))
     }
 }
 
