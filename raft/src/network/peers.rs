@@ -74,6 +74,8 @@ pub(crate) struct Peers {
     heard: Mutex<HashMap<NodeId, Instant>>,
     /// What each peer can read of the log, as of its last answer.
     versions: Mutex<HashMap<NodeId, LogVersion>>,
+    /// The members without a vote.
+    learners: Mutex<HashSet<NodeId>>,
     incarnation: Incarnation,
     /// The last frame number. It starts from the clock, since the worker may restart within one incarnation.
     sent: AtomicU64,
@@ -114,6 +116,7 @@ impl Peers {
             lines: Mutex::new(ByPlace::new()),
             heard: Mutex::default(),
             versions: Mutex::default(),
+            learners: Mutex::default(),
             incarnation,
             sent: AtomicU64::new(now.as_micros() as u64),
             is_removed: AtomicBool::new(false),
@@ -164,6 +167,16 @@ impl Peers {
     /// The log version that a peer can read, if it has answered since this process started.
     pub(crate) fn version_of(&self, node: NodeId) -> Option<LogVersion> {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+    }
+
+    /// Records which members have no vote.
+    pub(crate) fn record_learners(&self, learners: HashSet<NodeId>) {
+        *self.learners.lock().unwrap_or_else(PoisonError::into_inner) = learners;
+    }
+
+    /// Whether a peer is known to have no vote.
+    pub(crate) fn is_learner(&self, node: NodeId) -> bool {
+        self.learners.lock().unwrap_or_else(PoisonError::into_inner).contains(&node)
     }
 
     /// Drops what concerns nodes that are `members` no more, or not at that

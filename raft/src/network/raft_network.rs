@@ -13,7 +13,7 @@ use openraft::raft::{
 };
 use openraft::type_config::TypeConfigExt;
 use openraft::{BasicNode, RaftNetworkFactory, StorageError};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Answer, Appended, Ask, Envelope, Lane, PeerError, Peers, Reply, SnapshotBody};
 use crate::error::RaftError;
@@ -85,7 +85,12 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerNetwork;
 
     async fn new_client(&mut self, target: RaftNodeId, node: &BasicNode) -> PeerNetwork {
-        PeerNetwork { network: self.clone(), target: node_id(target), connstr: node.addr.clone() }
+        let (target, connstr) = (node_id(target), node.addr.clone());
+        PeerNetwork { network: self.clone(), target, connstr, is_for_heartbeats: false }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: RaftNodeId, node: &BasicNode) -> PeerNetwork {
+        PeerNetwork { is_for_heartbeats: true, ..self.new_client(target, node).await }
     }
 }
 
@@ -94,6 +99,7 @@ pub(crate) struct PeerNetwork {
     network: Network,
     target: NodeId,
     connstr: String,
+    is_for_heartbeats: bool,
 }
 
 /// Why Raft's message has no reply.
@@ -144,7 +150,13 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         // openraft sends a heartbeat only after the one before has ended. One connection that hangs must not keep the
         // next from going out on another before the peer stands for election.
         let longest = if is_empty { 2 * timing.heartbeat } else { timing.connect + timing.call };
+        let next_heartbeat = Instant::now() + timing.heartbeat;
         let reply = timeout(longest, self.ask(Ask::Append(rpc), timing.call)).await;
+        // openraft confirms each lease and strong read by a heartbeat to all members, so the calls would grow with the
+        // square of their number. A learner's answer does not count, and those that fall due in this pause become one.
+        if self.is_for_heartbeats && self.network.peers.is_learner(self.target) {
+            sleep_until(next_heartbeat).await;
+        }
         match (reply.unwrap_or(Err(Silence::Peer(PeerError::TimedOut))), before) {
             (Ok(Reply::Append(Appended::Success)), _) => Ok(Ok(last)),
             (Ok(Reply::Append(Appended::Conflict)), Some(log_id)) => {

@@ -68,6 +68,9 @@ async fn watch_raft(mut metrics: MetricsReceiver, peers: Arc<Peers>, announcer: 
                 membership = *effective.log_id();
                 let members = effective.nodes().map(|(id, node)| (node_id(*id), node.addr.clone()));
                 peers.keep(members.collect());
+                peers.record_learners(
+                    effective.membership().non_write_voter_ids().map(node_id).collect(),
+                );
             }
             (metrics.running_state.clone(), voting_leader(&metrics), metrics.current_term)
         };

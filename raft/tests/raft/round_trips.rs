@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use cluster::SystemIdentifier;
 use cluster::metadata::MetadataCommand;
+use cluster::{NodeId, SystemIdentifier};
 use raft::{Request, Response};
 
-use crate::stage::{Call, Stage};
+use crate::stage::{Call, Stage, connstr, timing};
 
 /// Others go on meanwhile: heartbeats, leases.
 const TRIES: usize = 30;
@@ -50,6 +50,28 @@ fn a_strong_read_takes_one_round_trip_on_the_leader_and_two_elsewhere() {
     let leader = stage.leader_among(&[1, 2, 3]);
     assert_eq!(of_a_strong_read(&stage, leader), 1);
     assert_eq!(of_a_strong_read(&stage, leader % 3 + 1), 2);
+}
+
+#[test]
+fn strong_reads_send_learners_no_further_heartbeats() {
+    const READS: usize = 300;
+    /// For entries that are appended meanwhile.
+    const OTHER_CALLS: usize = 20;
+    let stage = Stage::cluster(4);
+    let leader = stage.node(stage.leader_among(&[1, 2, 3]));
+    assert_eq!(leader.status().learners, [NodeId(4)]);
+    let begun = Instant::now();
+    for _ in 0..READS {
+        leader.call(Request::RowLogTails).expect("a majority is there");
+    }
+    let calls = stage.net.calls_within(begun, Instant::now());
+    let heartbeats = begun.elapsed().div_duration_f32(timing().heartbeat) as usize;
+    let to_learner = calls.iter().filter(|call| call.to == connstr(4)).count();
+    assert!(
+        calls.len() >= READS && to_learner <= heartbeats + OTHER_CALLS,
+        "{to_learner} of {}",
+        calls.len()
+    );
 }
 
 #[test]
