@@ -9,6 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use regress::{Balancer, ORDINARY_ROLE, TestCluster};
 
+use crate::manual::{blocks, page};
 use crate::privileges::superusers;
 
 /// For one application; its statements have closer bounds.
@@ -51,31 +52,37 @@ impl Tools {
 
     /// Runs an application to its end.
     fn run(&self, application: &str, port: u16) -> anyhow::Result<()> {
-        let (program, file) = match application {
-            "node" => ("node", "app.js"),
-            _ => (self.python.as_str(), "app.py"),
-        };
+        let file = if application == "node" { "app.js" } else { "app.py" };
         let start = Instant::now();
-        let output = Command::new("timeout")
+        finish(self.script(application, file).env("PGPORT", port.to_string()))
+            .context(application.to_owned())?;
+        println!("{application}: {:.1} s", start.elapsed().as_secs_f32());
+        Ok(())
+    }
+
+    /// The command for a script in one of the folders.
+    fn script(&self, application: &str, file: &str) -> Command {
+        let program = if file.ends_with(".js") { "node" } else { &self.python };
+        let mut command = Command::new("timeout");
+        command
             .args(["--kill-after=5", BOUND_SECONDS, program, file])
             .current_dir(folder().join(application))
             .env("PGHOST", "127.0.0.1")
-            .env("PGPORT", port.to_string())
             .env("PGUSER", ORDINARY_ROLE)
             .env("PGDATABASE", "postgres")
             .env("NODE_PATH", &self.node_path)
             .env("PYTHONDONTWRITEBYTECODE", "1")
-            .env_remove("PGOPTIONS")
-            .output()?;
-        ensure!(
-            output.status.success() && said(&output).contains("all done"),
-            "{application} ended with {}:\n{}",
-            output.status,
-            said(&output)
-        );
-        println!("{application}: {:.1} s", start.elapsed().as_secs_f32());
-        Ok(())
+            .env_remove("PGOPTIONS");
+        command
     }
+}
+
+/// Runs a script, which must say that it has reached its end.
+fn finish(script: &mut Command) -> anyhow::Result<()> {
+    let output = script.output()?;
+    let is_done = output.status.success() && said(&output).contains("all done");
+    ensure!(is_done, "ended with {}:\n{}", output.status, said(&output));
+    Ok(())
 }
 
 #[test]
@@ -93,4 +100,27 @@ fn applications_run_unchanged() -> anyhow::Result<()> {
         tools.run(application, balancer.port()).context("on a cluster")?;
     }
     regress::schemas_are_equal(&superusers(&cluster)?)
+}
+
+#[test]
+fn the_pools_of_the_manual_find_the_node_of_a_key_and_follow_a_move() -> anyhow::Result<()> {
+    let (tools, modules) = (Tools::install()?, tempfile::tempdir()?);
+    let page = page("docs/pools.md")?;
+    let cluster = TestCluster::up(3)?;
+    cluster.session(1)?.run(
+        "CREATE TABLE orders (id bigint PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 6);
+         INSERT INTO orders SELECT generate_series(1, 40)",
+    )?;
+    for (language, module, check) in
+        [("python", "node_pools.py", "check.py"), ("js", "node_pools.mjs", "check.js")]
+    {
+        std::fs::write(modules.path().join(module), blocks(&page, language))?;
+        let mut script = tools.script("pools", check);
+        script
+            .args((1..=3).map(|node| cluster.port(node).to_string()))
+            .env("PYTHONPATH", modules.path())
+            .env("NODE_PATH", std::env::join_paths([Path::new(&tools.node_path), modules.path()])?);
+        finish(&mut script).context(language)?;
+    }
+    Ok(())
 }

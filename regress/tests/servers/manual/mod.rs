@@ -12,14 +12,16 @@ fn tree() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn page(path: &str) -> anyhow::Result<String> {
+pub fn page(path: &str) -> anyhow::Result<String> {
     Ok(std::fs::read_to_string(tree().join(path))?)
 }
 
-/// The blocks of SQL of a page.
-fn examples(page: &str) -> String {
-    let blocks = page.split("```sql\n").skip(1);
-    blocks.filter_map(|rest| rest.split("```").next()).collect()
+/// The code of a page that is in one language.
+pub fn blocks(page: &str, language: &str) -> String {
+    page.split(&format!("```{language}\n"))
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next())
+        .collect()
 }
 
 /// The pages for users, as the manual's index has them.
@@ -68,7 +70,7 @@ fn type_in(examples: &str, cluster: &TestCluster) -> anyhow::Result<()> {
 #[test]
 fn the_examples_work_as_they_stand() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
-    let mut first = examples(&page("README.md")?);
+    let mut first = blocks(&page("README.md")?, "sql");
     for (written, node) in [("15502", 2), ("15503", 3)] {
         ensure!(first.contains(written));
         first = first.replace(written, &cluster.port(node).to_string());
@@ -79,7 +81,7 @@ fn the_examples_work_as_they_stand() -> anyhow::Result<()> {
     let pages = pages_for_users()?;
     ensure!(pages.len() > 5, "{pages:?}");
     for name in pages {
-        type_in(&examples(&page(&format!("docs/{name}"))?), &cluster)
+        type_in(&blocks(&page(&format!("docs/{name}"))?, "sql"), &cluster)
             .map_err(|e| e.context(name))?;
     }
     Ok(())
