@@ -6,6 +6,7 @@ use regress::{Session, TestCluster};
 /// Internal functions that a role without rights may call, and why that does no harm.
 const OPEN: &[(&str, &str)] = &[
     ("all_lock_waits", "it is behind a public view"),
+    ("argument_types", "it reads public catalogues with the caller's rights"),
     ("begin_exchange", "it draws a random name"),
     ("ctid_of_place", "it computes with its argument"),
     ("current_command", "it shows the caller's own command number"),
@@ -19,6 +20,7 @@ const OPEN: &[(&str, &str)] = &[
     ("hash_label", "it computes with its arguments"),
     ("hold_advisory_lock", "advisory locks are open to every role"),
     ("index_differences", "it reads public catalogues with the caller's rights"),
+    ("input_names", "it reads public catalogues with the caller's rights"),
     ("is_current_partition", "it reads a cursor of the caller's own session"),
     ("is_first_change", "it compares its arguments with the caller's transaction"),
     ("jobs_json", "it is behind a public view"),
