@@ -63,12 +63,31 @@ need_cargo() {
 # The version of shardman.
 own_version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' "$ROOT/Cargo.toml"; }
 
+# Prints the pg_config to give to pgrx. pgrx refuses a server that was compiled with flags that it does not
+# know. conda-forge's have two that only concern the optimiser, and get a script that leaves these out.
+pg_config_for_pgrx() {
+    local unknown='s/ -f(tree-vectorize|no-merge-constants)\b//g' flags script
+    flags=$("$PG_CONFIG" --cflags)
+    if [[ $flags == "$(sed -E "$unknown" <<<"$flags")" ]]; then
+        printf '%s\n' "$PG_CONFIG"
+        return
+    fi
+    # Cargo makes the bindings again when the script has another name or time.
+    script=$SHARDMAN_TOOLS/pg_config-$(sha256sum <<<"$PG_CONFIG $flags" | cut -c 1-16)
+    if [[ ! -x $script ]]; then
+        mkdir -p "$SHARDMAN_TOOLS"
+        printf '#!/usr/bin/env bash\nset -o pipefail\n%q "$@" | sed -E %q\n' "$PG_CONFIG" "$unknown" >"$script"
+        chmod +x "$script"
+    fi
+    printf '%s\n' "$script"
+}
+
 # cargo_for_postgres COMMAND ARGUMENT...: cargo on crates that link PostgreSQL's symbols, after need_postgres.
 cargo_for_postgres() (
     cd "$ROOT"
     # The library has one name for all versions, so that each would replace that of the other.
     [[ -z ${CARGO_BUILD_BUILD_DIR:-} ]] || CARGO_BUILD_BUILD_DIR+=-pg$PG_MAJOR
-    PGRX_PG_CONFIG_PATH=$PG_CONFIG cargo "$1" --no-default-features --features "pg$PG_MAJOR" "${@:2}"
+    PGRX_PG_CONFIG_PATH=$(pg_config_for_pgrx) cargo "$1" --no-default-features --features "pg$PG_MAJOR" "${@:2}"
 )
 
 # major_of PG_CONFIG: 15 of "PostgreSQL 15.20 (Debian …)".
