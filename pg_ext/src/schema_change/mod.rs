@@ -20,7 +20,7 @@ pub mod token;
 mod transaction;
 mod unreachable;
 
-pub use applied::{done_here, note_position, wait_for};
+pub use applied::{done_here, has_applied, note_position, wait_for};
 pub use decision::{at_subtransaction, at_transaction, may_roll_back_prepared, prepared_under};
 pub use lock::{CheckAfterWait, check_after_wait, lock_ddl, recheck_after_wait};
 pub use other_work::{note_other_work, note_query, note_utility};

@@ -23,7 +23,7 @@ use crate::node::role::random_hex;
 use crate::node::serving::has_catalog_0_3;
 use crate::partitions::lookup::part_name;
 use crate::rpc::observers::{Answers, Observers};
-use crate::schema_change::lock_ddl;
+use crate::schema_change::{has_applied, lock_ddl};
 use crate::settings;
 use crate::timeouts::{RECONCILER_BUSY_INTERVAL, RECONCILER_INTERVAL, STATUS_QUERY_TIMEOUT};
 
@@ -72,9 +72,14 @@ impl Reconciler {
         }
         self.last_check = Some(Instant::now());
         // Every node checks, so that each knows which replicas were on a node that has failed.
-        let (due, owner) = in_transaction(|| Ok((self.survey(metadata)?, current_user())))?;
+        let (is_current, due, owner) = in_transaction(|| {
+            // A move may be over before this node has committed its cutover. The other nodes' replicas do not fit the
+            // shard map here then.
+            let is_current = has_applied(metadata.ddl().tail())?;
+            Ok((is_current, self.survey(metadata)?, current_user()))
+        })?;
         let mut active = metadata.nodes().filter(|node| node.state == NodeState::Active);
-        if active.next().map(|node| node.id) != Some(me) {
+        if !is_current || active.next().map(|node| node.id) != Some(me) {
             return Ok(());
         }
         self.is_busy = !due.missing.is_empty();

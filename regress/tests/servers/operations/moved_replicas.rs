@@ -190,8 +190,8 @@ fn rows_wait_for_a_replica_node_that_commits_the_cutover_late() -> anyhow::Resul
     drop(paused);
     jobs::succeeded(&stage.cluster, job)?;
     until(admin(late), &format!("v = 7 FROM shardman_replica.{leaf} WHERE id = {key}"))?;
-    let rebuilt = format!("SELECT count(*) FROM shardman.cmd_log WHERE id > {job}");
-    ensure!(admin(late).integer(&rebuilt)? == 0);
+    let rebuilt = admin(late).rows(&format!("SELECT * FROM shardman.cmd_log WHERE id > {job}"))?;
+    ensure!(rebuilt.is_empty(), "{rebuilt:?}");
     Ok(())
 }
 
