@@ -50,7 +50,7 @@ impl Member {
                 Request::AcceptCopy { node } => self.accept_copy(node).await,
                 Request::TransferLeadership { to } => self.transfer_leadership(to).await,
                 Request::Confirm => self.read_index().await,
-                Request::LeaderStatus => Ok(Response::Status(self.status().await)),
+                Request::LeaderStatus => Ok(Response::Status(self.status())),
                 _ => Err(RaftError::malformed("not a request for the leader")),
             }
         };

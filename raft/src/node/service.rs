@@ -215,7 +215,7 @@ impl Service {
             Request::Status => Ok(Response::Status(match self.participation() {
                 Participation::Outside => RaftStatus::only(RaftState::NotMember),
                 Participation::Newcomer(newcomer) => newcomer.status(),
-                Participation::Member(member) => member.status().await,
+                Participation::Member(member) => member.status(),
                 Participation::Fenced(_, e) => RaftStatus::only(RaftState::Fenced(e.to_string())),
                 Participation::Stopped(reason) => RaftStatus::only(RaftState::Stopped(reason)),
             })),

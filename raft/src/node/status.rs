@@ -9,7 +9,7 @@ use crate::type_config::{log_index, node_id, quorum_silence, voting_leader};
 
 impl Member {
     /// The state of Raft on this node.
-    pub(super) async fn status(&self) -> RaftStatus {
+    pub(super) fn status(&self) -> RaftStatus {
         let state = match self.check_running() {
             Ok(()) => self.state(),
             Err(e @ RaftError::Removed { .. }) => RaftState::Fenced(e.to_string()),

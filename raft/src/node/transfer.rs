@@ -36,7 +36,7 @@ impl Member {
             return Ok(Response::Leader(own));
         }
         if self.successor(to).is_err() {
-            self.await_progress_of_voters().await;
+            self.await_progress_of_voters().await?;
         }
         // Logging in takes longer than an election: that is done before anybody has to wait.
         self.ask_successor(self.successor(to)?, Ask::MeetVoters).await?;
@@ -64,13 +64,16 @@ impl Member {
     }
 
     /// Gives a leader that was just elected time to learn how much of the log the voters have.
-    async fn await_progress_of_voters(&self) {
+    async fn await_progress_of_voters(&self) -> Result<(), RaftError> {
         let is_known = |now: &RaftMetrics| {
             !now.state.is_leader()
                 || now.membership_config.voter_ids().all(|id| matched(now, id).is_some())
         };
-        // A voter that stays silent is unfit.
-        timeout(self.timing.vote, self.raft.metrics().wait_until(is_known)).await.ok();
+        match timeout(self.timing.vote, self.raft.metrics().wait_until(is_known)).await {
+            Ok(known) => known.map(drop).map_err(|_| self.stop_reason()),
+            // A voter that stays silent is unfit, which the choice of the successor reports.
+            Err(_) => Ok(()),
+        }
     }
 
     /// Chooses the next leader: `to`, or any fit voter.
