@@ -3,7 +3,7 @@
 use cluster::SequenceId;
 use cluster::metadata::SequenceBounds;
 use cluster::sharding::SequenceDefinition;
-use pg::{Report, query, relation, syscache};
+use pg::{Report, locks, query, relation, syscache};
 use pgrx::prelude::*;
 use serde::Deserialize;
 
@@ -51,10 +51,14 @@ fn with_grantors(
 /// The definition that a local sequence will have when it is managed: it continues at its current position. The caller
 /// prevents concurrent `nextval()`.
 pub fn future_definition_of_sequence(rel: pg_sys::Oid) -> Result<SequenceDefinition, Report> {
+    // ALTER SEQUENCE does not wait for a query of the sequence, and removes the file that it reads. The lock of
+    // `nextval()` prevents that. It is released at once, since a job's transaction may go on to copy rows for hours.
+    locks::lock_relation(rel, pg_sys::RowExclusiveLock);
     let mut json: serde_json::Value = serde_json::from_str(&describe(rel)?).map_err(unreadable)?;
     let Described { start, increment, min, max, cycle, .. } =
         serde_json::from_value(json.clone()).map_err(unreadable)?;
     let next = next_value(rel, increment)?;
+    locks::unlock_relation(rel, pg_sys::RowExclusiveLock);
     let bounds = SequenceBounds { first: start, increment, min, max, cycle };
     json["sequence_id"] = new_sequence_id()?.0.into();
     json["first"] = next.unwrap_or(start).into();

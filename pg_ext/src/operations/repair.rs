@@ -156,6 +156,8 @@ fn positions(query: &str) -> Result<Vec<(pg_sys::Oid, String)>, Report> {
 /// Advances the sequences past all used values, since the dump has only one node's position. None is set back.
 fn advance_sequences() -> Result<(), Report> {
     for (sequence, last) in noted_positions()?.into_iter().chain(positions_in_rows()?) {
+        // `setval()` takes this lock too late to keep ALTER SEQUENCE from removing the file that the query reads.
+        pg::locks::lock_relation(sequence, pg_sys::RowExclusiveLock);
         let present = match registry()?.sequence(sequence) {
             Some(_) => "shardman.unused_value($1::regclass)".to_owned(),
             None => format!("last_value FROM {}", qualified_name(sequence)),

@@ -6,6 +6,7 @@ use regress::{Session, TestCluster, db_error, eventually, jobs};
 
 use super::{BOUND, ROWS, is_at, job_of, nothing_is_left, under_load};
 use crate::twins::are_refused;
+use crate::waiting::until;
 
 pub const DISTRIBUTE: &str = "SELECT shardman.distribute_table('account', 'id', 3)";
 
@@ -137,6 +138,27 @@ fn a_switch_undoes_no_change_of_an_index_a_sequence_or_the_owner() -> anyhow::Re
     );
     fails_beside(4, "ALTER TABLE account SET (num_parts = 2)", &referencing)?;
     nothing_is_left(&cluster)
+}
+
+/// The commit of ALTER SEQUENCE removes the sequence's file, in which a query that has begun would find no row.
+#[test]
+fn a_job_reads_no_sequence_that_is_being_altered() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (session, holder, altering) =
+        (account(&cluster)?, cluster.session(1)?, cluster.session(1)?);
+    holder.run("BEGIN; COMMENT ON VIEW rich IS 'holds the switch up'")?;
+    let asked = thread::spawn(move || session.run(DISTRIBUTE));
+    is_at(&cluster, job_of(&cluster, 0)?, "switching")?;
+    altering.run("BEGIN; ALTER SEQUENCE account_s_seq RESTART 50000")?;
+    until(
+        &cluster.superuser(1)?,
+        "count(*) > 0 FROM pg_locks WHERE relation = 'account_s_seq'::regclass AND mode = 'RowExclusiveLock' AND NOT granted",
+    )?;
+    altering.run("COMMIT")?;
+    holder.run("ROLLBACK")?;
+    asked.join().expect("no panic")?;
+    assert!(cluster.session(2)?.integer("SELECT nextval('account_s_seq')")? >= 50000);
+    Ok(())
 }
 
 #[test]
