@@ -261,8 +261,9 @@ pub trait ClusterMap: Sync {
     fn hold_off_promotion(&self, _node: NodeId) {}
 
     /// Asks recovery to finish a participant that is still prepared although the local transaction has committed.
-    /// Returns whether that happened before the deadline. Called in COMMIT: must not raise.
-    fn leave_to_recovery(&self, _deadline: Instant) -> bool {
+    /// Returns whether that happened in time: by the deadline, or sooner where a failover needs the transaction's locks.
+    /// The participant was prepared by `_prepared_by`. Called in COMMIT: must not raise.
+    fn leave_to_recovery(&self, _prepared_by: Instant, _deadline: Instant) -> bool {
         false
     }
 

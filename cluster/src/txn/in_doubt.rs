@@ -10,8 +10,9 @@ use std::time::Duration;
 /// How long COMMIT waits for the acknowledgements of the second phase.
 pub const SECOND_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long COMMIT waits for a lost node where nodes can fail over. The failover begins after about this time, and needs the
-/// transaction's locks. Readers on nodes of release 0.2.0 would not wait for the participant yet.
+/// How long after its vote COMMIT waits for a lost node where nodes can fail over. The failover begins after about this
+/// time, and needs the transaction's locks. Readers on nodes of release 0.2.0 would not wait for the participant
+/// yet.
 pub const LOST_NODE_COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The age at which a prepared participant is in doubt. Less than the timeout: the participant's clock began earlier

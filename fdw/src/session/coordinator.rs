@@ -165,16 +165,22 @@ impl Coordinator for ThisBackend {
         &mut self,
         parts: Vec<Unfinished<Rc<Slot>, Error>>,
     ) -> Result<(), Error> {
-        let mut left = Vec::new();
+        let (mut left, mut last_heard) = (Vec::new(), None);
         for Unfinished { session: slot, gid, error } in parts {
             let session = slot.lease()?;
+            last_heard = last_heard.max(Some(session.connection.last_heard()));
             left.push((session.name.clone(), session.node, gid, error));
             if session.connection.lost().is_some() {
                 session.discard();
             }
         }
+        // All votes have come before the second phase. That may have begun seconds later, if a commit or another
+        // participant has waited for the lost node as a follower.
+        let deadline = self.deadline();
+        let prepared_by =
+            last_heard.into_iter().fold(deadline - SECOND_PHASE_TIMEOUT, Instant::min);
         let is_recovered = left.iter().any(|(_, node, ..)| node.is_some())
-            && cluster_map::map().is_some_and(|map| map.leave_to_recovery(self.deadline()));
+            && cluster_map::map().is_some_and(|map| map.leave_to_recovery(prepared_by, deadline));
         for (name, node, gid, error) in left {
             if node.is_none() || !is_recovered {
                 left_in_doubt(&name, &gid, error);

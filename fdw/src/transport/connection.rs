@@ -161,6 +161,12 @@ impl Connection {
         is_at_rest && pool::put(server, self.stream.raw_fd(), keys, note)
     }
 
+    /// A time by which all of the server's answers had arrived. Over TCP it is that of the last one.
+    pub fn last_heard(&self) -> Instant {
+        let (silent, now) = (super::silence::since_last_data(self.stream.raw_fd()), Instant::now());
+        silent.and_then(|silent| now.checked_sub(silent)).unwrap_or(now)
+    }
+
     /// Names the node at the other end, so that waits for it end when it is marked as down.
     pub fn set_node(&mut self, node: Option<cluster::NodeId>) {
         // The login has been watched without the node.

@@ -135,17 +135,25 @@ unsafe extern "C-unwind" fn shut_down_lost_sockets() {
 /// Whether the peer owes an acknowledgement and has sent none for most of `longest` milliseconds. A live peer has sent
 /// one lately, because keepalives probe an idle connection.
 fn is_silent(socket: RawFd, longest: u32) -> bool {
-    // SAFETY: all-zero is a valid tcp_info; its size is given. Fails for other sockets.
-    let info = unsafe {
-        let mut info: libc::tcp_info = mem::zeroed();
-        let mut size = mem::size_of::<libc::tcp_info>() as libc::socklen_t;
-        let into = (&raw mut info).cast();
-        if libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, into, &raw mut size) != 0 {
-            return false;
-        }
-        info
-    };
+    let Some(info) = tcp_info(socket) else { return false };
     // Zero-window probes need an acknowledgement, too.
     let owes = info.tcpi_unacked > 0 || info.tcpi_probes > 1;
     owes && info.tcpi_last_ack_recv > longest / 4 * 3
+}
+
+/// How long ago the last data arrived on a TCP socket, whenever this process has read them.
+pub fn since_last_data(socket: RawFd) -> Option<Duration> {
+    tcp_info(socket).map(|info| Duration::from_millis(info.tcpi_last_data_recv.into()))
+}
+
+/// The kernel's state of a TCP socket; `None` for other sockets. May be called in a signal handler.
+fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
+    // SAFETY: all-zero is a valid tcp_info, and its size is given.
+    unsafe {
+        let mut info: libc::tcp_info = mem::zeroed();
+        let mut size = mem::size_of::<libc::tcp_info>() as libc::socklen_t;
+        let into = (&raw mut info).cast();
+        let code = libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, into, &raw mut size);
+        (code == 0).then_some(info)
+    }
 }

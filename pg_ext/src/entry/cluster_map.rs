@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::metadata::LogVersion;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, REMOTE_SCHEMA};
-use cluster::txn::{Gid, LOST_NODE_COMMIT_TIMEOUT, SECOND_PHASE_TIMEOUT, TransactionName};
+use cluster::txn::{Gid, LOST_NODE_COMMIT_TIMEOUT, TransactionName};
 use cluster::{Credential, NodeId, PartitionNumber, TableId};
 use fdw::{ClusterMap, Ended, Endpoint, Family, PreparedParticipant, UniqueKey};
 use pg::{OrRaise, Report, syscache};
@@ -279,12 +279,12 @@ impl ClusterMap for Catalogs {
         recovery::hold_off_promotion(node);
     }
 
-    fn leave_to_recovery(&self, deadline: Instant) -> bool {
-        let sooner = match serving::may_any_fail_over() && serving::all_have(LogVersion(3)) {
-            true => SECOND_PHASE_TIMEOUT - LOST_NODE_COMMIT_TIMEOUT,
-            false => Duration::ZERO,
+    fn leave_to_recovery(&self, prepared_by: Instant, deadline: Instant) -> bool {
+        let deadline = match serving::may_any_fail_over() && serving::all_have(LogVersion(3)) {
+            true => prepared_by + LOST_NODE_COMMIT_TIMEOUT,
+            false => deadline,
         };
-        gate::await_settlement(gate::note_incident(), deadline - sooner)
+        gate::await_settlement(gate::note_incident(), deadline)
     }
 
     fn greeting(&self) -> Result<String, Report> {

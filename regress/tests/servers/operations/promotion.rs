@@ -245,6 +245,28 @@ fn an_operator_cannot_overrule_the_failover_of_a_coordinator() -> anyhow::Result
     ensure_changed(&one, T, &[own[0], other[0]])
 }
 
+/// The second phase begins seconds after the vote whenever the lost node was also a follower of another participant.
+#[test]
+fn a_late_second_phase_does_not_hold_up_the_failover_of_its_participant() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let keys = [keys_on_node(&cluster, T, 1)?[0], keys_on_node(&cluster, T, 3)?[0]];
+    let client = cluster.session(1)?;
+    client
+        .run(&format!("BEGIN; UPDATE {T} SET v = v + 1 WHERE id IN ({}, {})", keys[0], keys[1]))?;
+    let decided = Failpoint::arm(&cluster, "commit-decided")?;
+    let commit = std::thread::spawn(move || client.run("COMMIT").map(|()| client));
+    let coordinator = decided.reached()?;
+    let fenced = Failpoint::arm(&cluster, "failover-fenced")?;
+    cluster.on_node("kill", 3)?;
+    let driver = fenced.reached()?;
+    coordinator.resume();
+    driver.resume();
+    // The failover would have terminated a backend that kept it waiting.
+    commit.join().expect("no panic")?.run("SELECT")?;
+    until_failed_over(&one, 3)?;
+    ensure_changed(&one, T, &keys)
+}
+
 /// Node 2 takes part with a partition that fails over and with one that waits for it.
 #[test]
 fn a_participant_that_fails_with_its_coordinator_gets_the_same_outcome() -> anyhow::Result<()> {
