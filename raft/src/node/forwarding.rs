@@ -85,17 +85,23 @@ impl Forwarding {
         taken
     }
 
-    /// Has the leader serve a request, until `deadline`.
+    /// Has the leader serve a request, until `deadline` or until `is_gone` completes.
     pub(super) async fn forward(
         self: &Arc<Self>,
         leader: Leader,
         request: &Request,
         deadline: Instant,
+        is_gone: impl Future<Output = ()>,
     ) -> Result<Response, Attempt> {
         // Membership changes are slow, so they are not batched with other requests.
         if request.changes_membership() {
-            let answers = self.call_leader(&leader, vec![request.clone()], deadline).await;
-            return answers.into_iter().next().unwrap_or(Err(Attempt::Again));
+            return tokio::select! {
+                biased;
+                answers = self.call_leader(&leader, vec![request.clone()], deadline) => {
+                    answers.into_iter().next().unwrap_or(Err(Attempt::Again))
+                }
+                () = is_gone => Err(after_loss(request)),
+            };
         }
         let (answer, answered) = oneshot::channel();
         let is_sent = Arc::new(AtomicBool::new(false));
@@ -110,11 +116,16 @@ impl Forwarding {
         // The call is a task of its own, so that a request that times out does not cancel the others.
         let forwarding = self.clone();
         tokio::spawn(async move { forwarding.send_batch(leader).await });
-        match timeout_at(deadline, answered).await {
-            Ok(Ok(answer)) => answer,
-            _ if is_sent.load(Ordering::Relaxed) => Err(Attempt::Final(unanswered(request))),
-            _ => Err(Attempt::Again),
-        }
+        let unanswered = tokio::select! {
+            biased;
+            answer = timeout_at(deadline, answered) => match answer {
+                Ok(Ok(answer)) => return answer,
+                _ => Attempt::Final(unanswered(request)),
+            },
+            () = is_gone => after_loss(request),
+        };
+        // A request that is still in the queue is dropped from it now, since nobody waits for its answer.
+        Err(if is_sent.load(Ordering::Relaxed) { unanswered } else { Attempt::Again })
     }
 
     /// Sends a batch of requests to the leader, and returns an answer for each.
@@ -151,10 +162,7 @@ impl Forwarding {
             Ok(Ok(Err(_)) | Err(PeerError::Unreachable(_) | PeerError::Busy)) => {
                 failed(|_| Attempt::Again)
             }
-            Ok(Err(PeerError::Broken(_))) => failed(|request| match is_repeatable(request) {
-                true => Attempt::Again,
-                false => Attempt::Final(unanswered(request)),
-            }),
+            Ok(Err(PeerError::Broken(_))) => failed(after_loss),
             Ok(Err(PeerError::TimedOut)) | Err(_) => {
                 failed(|request| Attempt::Final(unanswered(request)))
             }
@@ -175,18 +183,24 @@ impl Forwarding {
     }
 }
 
-/// Whether the request is idempotent.
-fn is_repeatable(request: &Request) -> bool {
-    !matches!(request, Request::Propose(_))
+/// What follows when a leader that may have got the request is lost. All requests but proposals are idempotent.
+fn after_loss(request: &Request) -> Attempt {
+    match request {
+        Request::Propose(_) => Attempt::Final(unanswered(request)),
+        _ => Attempt::Again,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
     use std::io;
 
+    use cluster::metadata::MetadataCommand;
     use cluster::txn::Incarnation;
     use cluster::{ClusterId, Credential, SystemIdentifier};
     use tokio::sync::mpsc;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::event::Announcer;
@@ -201,32 +215,56 @@ mod tests {
             address: PeerAddress,
         ) -> BoxFuture<'static, io::Result<Box<dyn PeerConnection>>> {
             self.0.send(address.node).expect("the test listens");
-            Box::pin(std::future::pending())
+            Box::pin(pending())
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn calls_to_a_frozen_leader_do_not_hold_up_those_to_the_next() {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// A queue that makes one call at a time to frozen nodes, and the nodes that it calls.
+    fn to_frozen_nodes() -> (Arc<Forwarding>, mpsc::UnboundedReceiver<NodeId>) {
         let identity = Arc::new(Identity {
             cluster_id: ClusterId("c0ffee".into()),
             node_id: NodeId(3),
             system_identifier: SystemIdentifier(3),
             credential: Credential("secret".into()),
         });
-        let (calls, mut called) = mpsc::unbounded_channel();
+        let (calls, called) = mpsc::unbounded_channel();
         let announcer = Arc::new(Announcer::new(crossbeam_channel::unbounded().0, Box::new(|| ())));
-        let (connector, timeout) = (Arc::new(Frozen(calls)), Duration::from_secs(10));
+        let connector = Arc::new(Frozen(calls));
         let peers =
-            Peers::new(connector, &identity, Arc::default(), timeout, Incarnation(1), announcer);
-        let forwarding = Forwarding::new(&identity, &Arc::new(peers), 1);
+            Peers::new(connector, &identity, Arc::default(), TIMEOUT, Incarnation(1), announcer);
+        (Forwarding::new(&identity, &Arc::new(peers), 1), called)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn proposals_to_a_leader_that_is_gone_end_and_only_an_unsent_one_is_repeated() {
+        let (forwarding, _called) = to_frozen_nodes();
+        let request = Request::Propose(MetadataCommand::ActivateNode { node: NodeId(3) });
+        let deadline = Instant::now() + TIMEOUT;
+        let propose = async |delay| {
+            sleep(delay).await;
+            forwarding
+                .forward((NodeId(1), String::new()), &request, deadline, sleep(TIMEOUT / 2))
+                .await
+        };
+        let (sent, queued) = tokio::join!(propose(Duration::ZERO), propose(TIMEOUT / 10));
+        assert!(Instant::now() < deadline);
+        assert!(matches!(sent, Err(Attempt::Final(RaftError::OutcomeUnknown))));
+        assert!(matches!(queued, Err(Attempt::Again)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_to_a_frozen_leader_do_not_hold_up_those_to_the_next() {
+        let (forwarding, mut called) = to_frozen_nodes();
         let begun = Instant::now();
         for leader in [NodeId(1), NodeId(2)] {
             let forwarding = forwarding.clone();
             tokio::spawn(async move {
                 let leader = (leader, String::new());
-                forwarding.forward(leader, &Request::Confirm, begun + timeout).await
+                forwarding.forward(leader, &Request::Confirm, begun + TIMEOUT, pending()).await
             });
-            assert_eq!(timeout_at(begun + timeout / 2, called.recv()).await, Ok(Some(leader)));
+            assert_eq!(timeout_at(begun + TIMEOUT / 2, called.recv()).await, Ok(Some(leader)));
         }
     }
 }

@@ -58,16 +58,12 @@ impl Member {
                     }
                 }
                 Some(leader) => {
-                    let asked = leader.0;
-                    let forwarded = tokio::select! {
-                        biased;
-                        answer = self.queue_for(&request).forward(leader, &request, deadline) => answer,
-                        // A leader that cannot be reached would use up the time that a lease has left.
-                        () = self.is_replaced(asked), if matches!(request, Request::Confirm) => {
-                            Err(Attempt::Again)
-                        }
-                    };
-                    match forwarded {
+                    let is_gone = self.is_gone(leader.0, &request);
+                    match self
+                        .queue_for(&request)
+                        .forward(leader, &request, deadline, is_gone)
+                        .await
+                    {
                         Ok(response) => return Ok(response),
                         Err(attempt) => attempt,
                     }
@@ -86,6 +82,18 @@ impl Member {
             tokio::time::sleep(RETRY_AFTER / 10).await;
             timeout_at(again, metrics.changed()).await.ok();
         }
+    }
+
+    /// Completes when the answer of `leader` to a request is not worth waiting for, since another node leads.
+    async fn is_gone(&self, leader: NodeId, request: &Request) {
+        self.is_replaced(leader).await;
+        // A confirmation can be asked for again at no risk, and a lease has little time left.
+        if matches!(request, Request::Confirm) {
+            return;
+        }
+        // A leader that has handed over is still answering. One that was lost has been silent for this long already.
+        let silence = self.peers.last_heard(leader).map(|heard| heard.elapsed());
+        tokio::time::sleep(self.timing.election.saturating_sub(silence.unwrap_or_default())).await;
     }
 
     /// Completes when another node than `leader` is known to lead, or Raft has ended.

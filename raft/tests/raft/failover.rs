@@ -4,7 +4,7 @@ use cluster::metadata::MetadataCommand;
 use cluster::{LogIndex, NodeId};
 use raft::{RaftError, RaftState, Request, Response};
 
-use crate::stage::{Stage, connstr, eventually};
+use crate::stage::{Stage, connstr, eventually, record};
 
 fn activate(node: u32) -> MetadataCommand {
     MetadataCommand::ActivateNode { node: NodeId(node) }
@@ -107,6 +107,14 @@ fn heartbeats_go_on_beside_a_connection_that_hangs() {
         (calls.iter().filter(|call| call.to == connstr(3)).count() >= 3).then_some(())
     });
     assert!(hanging.upgrade().is_some(), "they have waited for the connection's timeout");
+}
+
+#[test]
+fn a_request_to_a_frozen_leader_goes_to_the_next() {
+    let stage = Stage::cluster(3);
+    assert_eq!(stage.leader_among(&[1, 2, 3]), 1);
+    stage.net.freeze(1);
+    stage.node(2).done(Request::AddMember { node: record(3) });
 }
 
 #[test]

@@ -58,6 +58,8 @@ pub struct Net {
     cut_off: Mutex<HashSet<String>>,
     /// Nodes that can call others but cannot be called.
     deaf: Mutex<HashSet<String>>,
+    /// Nodes whose calls and answers never arrive.
+    frozen: Mutex<HashSet<String>>,
     /// The node whose next call hangs, and what that call holds until its connection is given up.
     trap: Mutex<Option<(String, Arc<()>)>>,
     calls: Mutex<Vec<Call>>,
@@ -86,6 +88,10 @@ impl Net {
 
     pub fn cut_off(&self, node: u32) {
         self.cut_off.lock().expect("not poisoned").insert(connstr(node));
+    }
+
+    pub fn freeze(&self, node: u32) {
+        self.frozen.lock().expect("not poisoned").insert(connstr(node));
     }
 
     pub fn deafen(&self, node: u32) {
@@ -147,7 +153,10 @@ impl Wire {
     async fn exchange(&mut self, frame: Vec<u8>) -> io::Result<Vec<u8>> {
         self.net.allows(&self.own, &self.peer)?;
         let trap = self.net.trap.lock().expect("not poisoned").take_if(|(to, _)| *to == self.peer);
-        if let Some(_held) = trap {
+        let is_frozen = [&self.own, &self.peer]
+            .iter()
+            .any(|it| self.net.frozen.lock().expect("not poisoned").contains(*it));
+        if trap.is_some() || is_frozen {
             std::future::pending::<()>().await;
         }
         let bandwidth = self.net.bytes_per_milli.load(Ordering::Relaxed);
