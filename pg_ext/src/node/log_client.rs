@@ -190,9 +190,11 @@ pub fn log_error(error: RaftError) -> Report {
         RaftError::Unreachable { .. } => {
             (ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION, "Is the node up?")
         }
-        RaftError::Malformed { .. }
-        | RaftError::WrongFormat { .. }
-        | RaftError::TooLarge { .. } => {
+        RaftError::TooLarge { .. } => (
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "Divide the change among several transactions, or shorten its statements.",
+        ),
+        RaftError::Malformed { .. } | RaftError::WrongFormat { .. } => {
             (ERRCODE_PROTOCOL_VIOLATION, "All nodes must run the same version of shardman.")
         }
         RaftError::Removed { .. } => (ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, KEEPS_ROWS),

@@ -284,3 +284,15 @@ fn a_change_does_not_leave_out_an_active_node_that_refuses_connections() -> anyh
     admin.run("ALTER DATABASE postgres CONNECTION LIMIT -1")?;
     cluster.session(2)?.run(change)
 }
+
+#[test]
+fn a_change_that_is_too_large_for_the_log_is_refused_and_leaves_nothing() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(1)?;
+    let session = cluster.session(1)?;
+    let create = |body: &str| {
+        format!("CREATE FUNCTION f() RETURNS text LANGUAGE sql AS $$SELECT '{body}'$$")
+    };
+    session.run("SET shardman.broadcast_ddl = on")?;
+    assert_eq!(session.failure(&create(&"x".repeat(17_000_000)))?.code().code(), "54000");
+    session.run(&create("x"))
+}
