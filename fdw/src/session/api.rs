@@ -116,6 +116,19 @@ pub fn answers(node: NodeId, id: u64) -> Result<bool, Error> {
     }
 }
 
+/// Whether a node that is marked down [`answers`] all the same. A new session is not worth a long wait: the node may
+/// be frozen.
+pub fn is_back(node: NodeId) -> Result<bool, Error> {
+    const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+    registry::open_all_until(&[Target::Node(node)], Some(Instant::now() + CONNECT_TIMEOUT))?;
+    let Some(slot) = slot_of(node) else { return Ok(false) };
+    if slot.take_failure().is_some() {
+        return Ok(false);
+    }
+    let id = slot.try_lease()?.map(|session| session.id);
+    id.map_or(Ok(false), |id| answers(node, id))
+}
+
 /// The other nodes on which the running transaction is open, so that it may hold locks there.
 pub fn nodes_in_transaction() -> Vec<NodeId> {
     let node = |slot: Rc<Slot>| match slot.target {

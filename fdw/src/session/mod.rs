@@ -32,7 +32,7 @@ mod waiting;
 
 pub use api::{
     OpenSession, Remote, answers, disconnect, execute_on_all, execute_on_all_beside, for_node,
-    is_open, node_writers, nodes_in_transaction, open_sessions, unreachable,
+    is_back, is_open, node_writers, nodes_in_transaction, open_sessions, unreachable,
 };
 pub use autocommit::LookingAhead;
 pub(crate) use autocommit::{

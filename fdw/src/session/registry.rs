@@ -146,6 +146,11 @@ pub fn open_announced() -> Result<(), Error> {
 /// Opens the sessions of several targets at the same time. One that cannot be
 /// opened is left to [`acquire`], whose caller cannot do without it.
 pub fn open_all(targets: &[Target]) -> Result<(), Error> {
+    open_all_until(targets, None)
+}
+
+/// Like [`open_all`], but abandons the attempts that have not ended by `end`.
+pub fn open_all_until(targets: &[Target], end: Option<Instant>) -> Result<(), Error> {
     idle::begin_use();
     let mut attempts = Vec::new();
     for target in targets {
@@ -179,6 +184,10 @@ pub fn open_all(targets: &[Target]) -> Result<(), Error> {
         let Some(deadline) = waits.iter().map(|(_, _, deadline)| *deadline).min() else {
             return Ok(());
         };
+        if end.is_some_and(|end| end <= Instant::now()) {
+            return Ok(());
+        }
+        let deadline = end.map_or(deadline, |end| end.min(deadline));
         let sockets: Vec<_> = waits.iter().map(|(fd, readiness, _)| (*fd, *readiness)).collect();
         if let Err(Stop::Interrupted) =
             wait_for_any(WaitEvent::Connect, &sockets, deadline, Interrupts::Process)

@@ -273,6 +273,32 @@ fn a_client_that_polls_gets_the_lock_of_a_frozen_node() -> anyhow::Result<()> {
 }
 
 #[test]
+fn holders_go_on_while_a_frozen_node_is_down() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let [unlocks, locks_again, fresh] = [1, 1, 1].map(|node| cluster.session(node));
+    let (unlocks, locks_again, fresh) = (unlocks?, locks_again?, fresh?);
+    unlocks.run("SELECT shardman.advisory_lock(7)")?;
+    locks_again.run("SELECT shardman.advisory_xact_lock(8)")?;
+    cluster.on_node("pause", 3)?;
+    let went_on = (|| {
+        until(&fresh, "state = 'down' FROM shardman.node WHERE id = 3")?;
+        assert_eq!(unlocks.value("SELECT shardman.advisory_unlock(7)")?, "t");
+        for session in [&locks_again, &fresh] {
+            // An attempt to connect to a frozen node takes 10 seconds.
+            session.run("SET statement_timeout = '8s'")?;
+            session.run("SELECT shardman.advisory_lock(7)")?;
+            session.run("SELECT 1")?;
+            assert_eq!(session.value("SELECT shardman.advisory_unlock(7)")?, "t");
+        }
+        anyhow::Ok(())
+    })();
+    cluster.on_node("resume", 3)?;
+    went_on?;
+    until(&fresh, "state = 'active' FROM shardman.node WHERE id = 3")?;
+    until(&fresh, "shardman.try_advisory_xact_lock(7)")
+}
+
+#[test]
 fn a_holder_goes_on_after_a_rollback_on_other_nodes() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let (holder, other) = (cluster.session(1)?, cluster.session(3)?);

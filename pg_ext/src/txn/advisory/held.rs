@@ -21,7 +21,7 @@ use super::{Lock, current_nodes};
 use crate::txn::snapshot;
 
 /// After a failed connection to a node that is marked down, the next attempt waits so many times as long
-/// as that one took. A node that has vanished costs a whole connection timeout.
+/// as that one took. A node that has vanished costs a whole timeout.
 const BACKOFF_FACTOR: u32 = 20;
 
 type Held = advisory::Held<Lock>;
@@ -104,14 +104,14 @@ impl Locker for ThisSession {
     }
 
     async fn is_gone(&mut self, place: Place, must_answer: bool) -> Result<bool, Report> {
-        let Some(session) = place.session else { return Ok(false) };
-        Ok(!is_open(place) || (must_answer && !session::answers(place.node, session)?))
+        has_ended(place, must_answer)
     }
 }
 
-/// Whether the session with a place's node is still open, as far as is known without asking.
-fn is_open(place: Place) -> bool {
-    place.session.is_none_or(|session| session::is_open(place.node, session))
+/// Whether the session with a place's node is known to have ended or, if it `must_answer`, does not answer.
+fn has_ended(place: Place, must_answer: bool) -> Result<bool, Report> {
+    let Place { node, session: Some(session) } = place else { return Ok(false) };
+    Ok(!session::is_open(node, session) || (must_answer && !session::answers(node, session)?))
 }
 
 /// Whether a place holds a session-level lock that `is_meant`.
@@ -140,7 +140,9 @@ fn hold_at(place: Place, lock: Lock) -> Result<bool, Report> {
 
 /// Carries out a scheduled release. Returns whether the node had the lock.
 fn release_at(place: Place, lock: Lock) -> Result<bool, Report> {
-    if !is_open(place) {
+    // A frozen node would fail the request. It frees the lock when it finds that the session was given up.
+    let is_down = current_nodes()?.is_some_and(|nodes| !nodes.active.contains(&place.node));
+    if has_ended(place, is_down)? {
         unschedule_release(place, lock);
         return Ok(false);
     }
@@ -255,15 +257,18 @@ fn lock_lost(lock: Lock) -> Report {
 
 /// A node that is marked down is tried, too: this node may not have heard yet that it is back.
 fn is_reachable(node: NodeId, nodes: &Nodes) -> Result<bool, Report> {
-    let (begun, is_down) = (Instant::now(), !nodes.active.contains(&node));
-    if is_down && NEXT_ATTEMPT.get().is_some_and(|next| begun < next) {
+    if nodes.active.contains(&node) {
+        return Ok(session::unreachable(&[node])?.is_empty());
+    }
+    let begun = Instant::now();
+    if NEXT_ATTEMPT.get().is_some_and(|next| begun < next) {
         return Ok(false);
     }
-    let is_reachable = session::unreachable(&[node])?.is_empty();
-    if is_down && !is_reachable {
+    let is_back = session::is_back(node)?;
+    if !is_back {
         NEXT_ATTEMPT.set(Some(begun + begun.elapsed() * BACKOFF_FACTOR));
     }
-    Ok(is_reachable)
+    Ok(is_back)
 }
 
 fn before_commit() -> Result<(), Report> {
