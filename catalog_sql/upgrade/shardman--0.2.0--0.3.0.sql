@@ -425,6 +425,51 @@ CREATE OR REPLACE FUNCTION shardman.describe_attachments(rel oid) RETURNS jsonb
         SELECT coalesce(jsonb_agg(sql ORDER BY step, name, sql), '[]') FROM statements);
     END $$;
 COMMENT ON FUNCTION shardman.describe_attachments(oid) IS 'internal: statements that give a copy of a table its statistics objects and targets, replica identity, triggers, policies, grants and comments';
+CREATE OR REPLACE FUNCTION shardman.describe_sequence(sequence oid) RETURNS jsonb
+    LANGUAGE plpgsql STABLE STRICT PARALLEL SAFE SET plan_cache_mode = force_generic_plan SET search_path = pg_catalog, pg_temp
+    AS $$
+    #variable_conflict use_column
+    BEGIN RETURN (
+        SELECT jsonb_build_object(
+            'schema', n.nspname,
+            'name', c.relname,
+            'type_name', format_type(s.seqtypid, NULL),
+            'is_unlogged', c.relpersistence = 'u',
+            'start', s.seqstart,
+            'increment', s.seqincrement,
+            'min', s.seqmin,
+            'max', s.seqmax,
+            'cycle', s.seqcycle,
+            'sequence_id', m.sequence_id,
+            'first', m.first_value,
+            'block_size', m.block_size,
+            'column', a.attname,
+            'table', o.oid::regclass::text,
+            'identity', CASE a.attidentity WHEN 'a' THEN 'ALWAYS' WHEN 'd' THEN 'BY DEFAULT' END,
+            'attachments', (
+                SELECT coalesce(jsonb_agg(t.sql ORDER BY t.step, t.sql), '[]')
+                FROM (
+                    SELECT 1 AS step, format('REVOKE ALL ON SEQUENCE %s FROM %I', sequence::regclass, pg_get_userbyid(c.relowner)) AS sql
+                    WHERE c.relacl IS NOT NULL
+                    UNION ALL
+                    SELECT 2, format('GRANT %s ON SEQUENCE %s TO %s', string_agg(g.privilege_type, ', ' ORDER BY g.privilege_type), sequence::regclass,
+                                     CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(g.grantee)) END)
+                              || CASE WHEN g.is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
+                    FROM aclexplode(c.relacl) AS g GROUP BY g.grantee, g.is_grantable
+                    UNION ALL
+                    SELECT 3, format('COMMENT ON SEQUENCE %s IS %L', sequence::regclass, p.description)
+                    FROM pg_description AS p
+                    WHERE p.classoid = 'pg_class'::regclass AND p.objoid = sequence AND p.objsubid = 0) AS t))
+        FROM pg_class AS c
+             JOIN pg_namespace AS n ON n.oid = c.relnamespace
+             JOIN pg_sequence AS s ON s.seqrelid = c.oid
+             LEFT JOIN shardman.managed_sequence AS m ON m.rel = c.oid
+             LEFT JOIN pg_depend AS d ON d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.objsubid = 0
+                  AND d.refclassid = 'pg_class'::regclass AND d.refobjsubid > 0 AND d.deptype IN ('a', 'i')
+             LEFT JOIN pg_class AS o ON o.oid = d.refobjid
+             LEFT JOIN pg_attribute AS a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
+        WHERE c.oid = sequence);
+    END $$;
 CREATE OR REPLACE FUNCTION shardman.describe_table(rel oid) RETURNS jsonb
     LANGUAGE plpgsql STABLE STRICT PARALLEL SAFE
     -- With nothing else on the path every printed name comes out qualified; constants are printed so

@@ -252,6 +252,7 @@ mod tests {
             schema: "s".into(),
             name: format!("t_{column}_seq"),
             type_name: "bigint".into(),
+            is_unlogged: false,
             start: 1,
             increment: 1,
             min: 1,

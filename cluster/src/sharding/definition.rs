@@ -168,13 +168,15 @@ impl TableDefinition {
     /// The parent, or the replicated table itself, with its sequences and
     /// indexes; without leaves.
     pub fn parent_statements(&self) -> Vec<String> {
+        let mut of_identities = Vec::new();
         let columns = self.columns.iter().map(|column| {
             let mut clause = column.clause();
             let its = |s: &&SequenceDefinition| s.column.as_ref() == Some(&column.name);
-            let identity = self.sequences.iter().filter(its).find_map(|s| s.identity_clause());
-            if let Some(identity) = identity {
+            let mut its = self.sequences.iter().filter(its);
+            if let Some((identity, later)) = its.find_map(|s| s.identity_of(&column.type_name)) {
                 clause += " ";
                 clause += &identity;
+                of_identities.extend(later);
             }
             clause
         });
@@ -198,6 +200,7 @@ impl TableDefinition {
         let indexes = self.indexes.iter().cloned();
         sequences
             .chain([create])
+            .chain(of_identities)
             .chain(added.into_iter().map(|it| it.add_statement(&self.qualified_name())))
             .chain(owned)
             .chain(indexes)
@@ -420,6 +423,7 @@ mod tests {
             name: "other".into(),
             column: Some("twice".into()),
             identity: Some("BY DEFAULT".into()),
+            type_name: "bigint".into(),
             ..serial.clone()
         };
         let sequences = vec![serial, identity];

@@ -21,6 +21,9 @@ pub struct SequenceDefinition {
     pub name: String,
     /// `bigint`, `integer` or `smallint`.
     pub type_name: String,
+    /// `UNLOGGED`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlogged: bool,
     /// `START WITH`.
     pub start: i64,
     /// `INCREMENT BY`.
@@ -50,7 +53,8 @@ impl SequenceDefinition {
     /// The statement that creates the sequence, without an owning column.
     pub fn create_statement(&self) -> String {
         format!(
-            "CREATE SEQUENCE {} AS {} {}",
+            "CREATE {}SEQUENCE {} AS {} {}",
+            if self.is_unlogged { "UNLOGGED " } else { "" },
             self.qualified_name(),
             self.type_name,
             self.parameters()
@@ -75,14 +79,20 @@ impl SequenceDefinition {
         Some(format!("ALTER SEQUENCE {} OWNED BY {table}.{column}", self.qualified_name()))
     }
 
-    /// What makes a column an identity column with this sequence.
-    pub fn identity_clause(&self) -> Option<String> {
-        let kind = self.identity.as_ref()?;
-        Some(format!(
-            "GENERATED {kind} AS IDENTITY (SEQUENCE NAME {} {})",
-            self.qualified_name(),
-            self.parameters()
-        ))
+    /// What makes a column of this type an identity column with this sequence: a clause of the column, and statements
+    /// that follow CREATE TABLE. That command gives the sequence the column's type and the table's persistence.
+    pub fn identity_of(&self, column_type: &str) -> Option<(String, Vec<String>)> {
+        let (kind, name) = (self.identity.as_ref()?, self.qualified_name());
+        let (mut options, mut alterations) = (format!("SEQUENCE NAME {name}"), Vec::new());
+        let parameters = self.parameters();
+        if self.type_name == column_type {
+            options = format!("{options} {parameters}");
+        } else {
+            alterations.push(format!("AS {} {parameters} RESTART", self.type_name));
+        }
+        alterations.extend(self.is_unlogged.then(|| "SET UNLOGGED".to_owned()));
+        let statements = alterations.iter().map(|it| format!("ALTER SEQUENCE {name} {it}"));
+        Some((format!("GENERATED {kind} AS IDENTITY ({options})"), statements.collect()))
     }
 
     /// A block is the cache: PostgreSQL's own would keep values of a block that
@@ -111,6 +121,7 @@ pub(super) mod tests {
             schema: "S".into(),
             name: "t_id_seq".into(),
             type_name: "integer".into(),
+            is_unlogged: false,
             start: 1,
             increment: 1,
             min: 1,
@@ -136,11 +147,10 @@ pub(super) mod tests {
             serial.owned_by_statement().unwrap(),
             "ALTER SEQUENCE \"S\".\"t_id_seq\" OWNED BY \"S\".\"t\".\"id\""
         );
-        assert_eq!(serial.identity_clause(), None);
+        assert_eq!(serial.identity_of("integer"), None);
         let identity = SequenceDefinition { identity: Some("ALWAYS".into()), ..serial };
-        assert_eq!(
-            identity.identity_clause().unwrap(),
-            format!("GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME \"S\".\"t_id_seq\" {parameters})")
-        );
+        let clause =
+            format!("GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME \"S\".\"t_id_seq\" {parameters})");
+        assert_eq!(identity.identity_of("integer"), Some((clause, vec![])));
     }
 }
