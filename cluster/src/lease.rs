@@ -18,6 +18,16 @@ pub struct Leases {
     pub setting: Option<Duration>,
 }
 
+/// What the leader knows of the two directions of its connections with an active member. Times in which the leader did
+/// not listen are left out.
+#[derive(Clone, Copy, Debug)]
+pub struct Directions {
+    /// The time since the member last answered a call of this leader.
+    pub since_answered: Duration,
+    /// The time since the latest of its last request, this leader's election and its activation.
+    pub since_asked: Duration,
+}
+
 /// What the leader knows of an active member. Times in which the leader did not listen are left out.
 #[derive(Clone, Copy, Debug)]
 pub struct Silence {
@@ -79,15 +89,26 @@ impl Leases {
             && silence.since_granted.max(silence.with_followers) > long
     }
 
-    /// Whether the leader marks a member down that it still hears, but that has not asked for a lease for `since_asked`.
-    /// Connections fail in one direction then, so the member neither serves nor is silent. Members of release 0.2.0 do
-    /// not ask while their own settings switch leases off.
-    pub fn is_cut_off(self, since_asked: Duration, voters: usize, version: LogVersion) -> bool {
+    /// Whether the leader marks a member down that it still hears, but that has stopped asking for leases. Connections
+    /// fail in one direction then, so the member neither serves nor is silent. Members of release 0.2.0 do not ask while
+    /// their own settings switch leases off.
+    pub fn is_cut_off(
+        self,
+        silence: Silence,
+        directions: Directions,
+        voters: usize,
+        version: LogVersion,
+    ) -> bool {
+        let Directions { since_answered, since_asked } = directions;
         let Some(longest) = self.length(voters, false) else { return false };
-        !self.node_timeout.is_zero()
-            && voters >= LEAST_VOTERS
-            && version >= LogVersion(3)
-            && since_asked > self.node_timeout.max(longest)
+        if self.node_timeout.is_zero() || voters < LEAST_VOTERS || version < LogVersion(3) {
+            return false;
+        }
+        // No lease is granted without a request.
+        let since_heard = since_answered.max(since_asked);
+        let in_one_direction = Silence { since_heard, since_granted: since_asked, ..silence };
+        since_asked > self.node_timeout.max(longest)
+            || silence.can_fail_over && self.is_lost(in_one_direction, voters, version)
     }
 }
 
@@ -113,6 +134,20 @@ mod tests {
         Silence { since_heard: time, since_granted: time, with_followers, can_fail_over: true }
     }
 
+    fn directions(since_answered: u64, since_asked: u64) -> Directions {
+        Directions { since_answered: millis(since_answered), since_asked: millis(since_asked) }
+    }
+
+    #[test]
+    fn a_node_fails_over_after_four_seconds_without_one_direction_once_its_lease_is_over() {
+        let is_cut_off = |since_answered, since_asked| {
+            let directions = directions(since_answered, since_asked);
+            DEFAULT.is_cut_off(silent_for(Duration::ZERO), directions, 3, LogVersion(3))
+        };
+        assert!(is_cut_off(0, 4001) && !is_cut_off(0, 4000));
+        assert!(is_cut_off(4001, 2401) && !is_cut_off(4000, 2401) && !is_cut_off(60_000, 2400));
+    }
+
     #[test]
     fn a_lease_is_wanted_where_a_majority_outlasts_the_loss_of_a_node() {
         let seconds = |voters| DEFAULT.length(voters, false).map(|lease| lease.as_secs());
@@ -128,7 +163,8 @@ mod tests {
     #[test]
     fn a_node_that_asks_for_no_lease_is_cut_off_when_its_last_one_is_over() {
         let is_cut_off = |leases: Leases, time, voters, version| {
-            leases.is_cut_off(millis(time), voters, LogVersion(version))
+            let silence = Silence { can_fail_over: false, ..silent_for(Duration::ZERO) };
+            leases.is_cut_off(silence, directions(0, time), voters, LogVersion(version))
         };
         assert!(is_cut_off(DEFAULT, 10_001, 3, 3) && !is_cut_off(DEFAULT, 10_000, 3, 3));
         assert!(!is_cut_off(DEFAULT, 60_000, 2, 3) && !is_cut_off(DEFAULT, 60_000, 3, 2));

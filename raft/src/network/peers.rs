@@ -72,8 +72,8 @@ pub(crate) struct Peers {
     announcer: Arc<Announcer>,
     lines: Mutex<ByPlace<Arc<Line>>>,
     heard: Mutex<HashMap<NodeId, Instant>>,
-    /// What each peer can read of the log, as of its last answer.
-    versions: Mutex<HashMap<NodeId, LogVersion>>,
+    /// When each peer has last answered, and what it could read of the log then.
+    answers: Mutex<HashMap<NodeId, (Instant, LogVersion)>>,
     /// The members without a vote.
     learners: Mutex<HashSet<NodeId>>,
     incarnation: Incarnation,
@@ -115,7 +115,7 @@ impl Peers {
             announcer,
             lines: Mutex::new(ByPlace::new()),
             heard: Mutex::default(),
-            versions: Mutex::default(),
+            answers: Mutex::default(),
             learners: Mutex::default(),
             incarnation,
             sent: AtomicU64::new(now.as_micros() as u64),
@@ -158,15 +158,25 @@ impl Peers {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
 
-    /// Records what a peer can read of the log.
-    pub(crate) fn record_version(&self, node: NodeId, version: LogVersion) {
-        let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
-        versions.insert(node, version);
+    /// Records that a peer has answered a call, and what it can read of the log.
+    pub(crate) fn record_answer(&self, node: NodeId, version: LogVersion) {
+        self.heard(node);
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.insert(node, (Instant::now(), version));
+    }
+
+    /// When a peer has last answered a call.
+    pub(crate) fn last_answer_of(&self, node: NodeId) -> Option<Instant> {
+        self.answer_of(node).map(|(at, _)| at)
     }
 
     /// The log version that a peer can read, if it has answered since this process started.
     pub(crate) fn version_of(&self, node: NodeId) -> Option<LogVersion> {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+        self.answer_of(node).map(|(_, version)| version)
+    }
+
+    fn answer_of(&self, node: NodeId) -> Option<(Instant, LogVersion)> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
 
     /// Records which members have no vote.

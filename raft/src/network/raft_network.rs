@@ -62,8 +62,7 @@ pub(crate) async fn ask(
         Ok(reply) => {
             // A restored server that waits to replace the node reports its incarnation, too.
             if !matches!(reply, Reply::Incarnation(_)) {
-                peers.heard(node);
-                peers.record_version(node, reads);
+                peers.record_answer(node, reads);
             }
             peers.log_outcome(node, connstr, None);
             Ok(Ok(reply))

@@ -62,10 +62,13 @@ impl Member {
             && self.metrics().state.is_follower()
     }
 
-    /// Whether this node is a learner that no leader has reached for as long as a call may take. It must not renew its
-    /// lease by calls of its own then, or it would stay active although nobody can connect to it.
+    /// Whether this node is a learner that no leader has reached for as long as a call may take, or for an election timeout
+    /// if it can fail over. It must not renew its lease by calls of its own then, or it would stay active although nobody
+    /// can connect to it.
     pub(super) fn is_unreached_learner(&self) -> bool {
-        self.election_postponed().elapsed() > self.timing.call && self.metrics().state.is_learner()
+        let has_followers = self.applied.borrow().metadata.has_followers(self.identity.node_id);
+        let timeout = if has_followers { self.timing.election } else { self.timing.call };
+        self.election_postponed().elapsed() > timeout && self.metrics().state.is_learner()
     }
 
     /// Whether this node would vote for a candidate whose log ends at `last`. Nothing is promised or stored.

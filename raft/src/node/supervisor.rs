@@ -8,7 +8,7 @@ use std::time::{Duration, Instant as StdInstant};
 
 use cluster::NodeId;
 use cluster::ddl_log::{DdlCommand, Token};
-use cluster::lease::{LEAST_VOTERS, Silence};
+use cluster::lease::{Directions, LEAST_VOTERS, Silence};
 use cluster::metadata::{LogVersion, Metadata, MetadataCommand, NodeState, Outcome};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -290,9 +290,13 @@ impl Watch {
                 can_fail_over: metadata.is_replaceable(node.id),
             };
             let asked = member.last_request_of(node.id).unwrap_or(active_since);
-            let since_asked = pauses.silence(asked.max(active_since).max(self.since), now);
+            let answered = member.peers.last_answer_of(node.id).unwrap_or(active_since);
+            let directions = Directions {
+                since_answered: pauses.silence(answered, now),
+                since_asked: pauses.silence(asked.max(active_since).max(self.since), now),
+            };
             // If no majority reaches this leader, the fault is its own, and it hands the leadership over.
-            let is_cut_off = leases.is_cut_off(since_asked, voters, metadata.version())
+            let is_cut_off = leases.is_cut_off(silence, directions, voters, metadata.version())
                 && member.is_called_by_majority();
             if is_cut_off || leases.is_lost(silence, voters, metadata.version()) {
                 commands.push(MetadataCommand::MarkDown { node: node.id });

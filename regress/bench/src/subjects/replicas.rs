@@ -87,7 +87,14 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     print(
         "seconds from a silent loss of the network to writes in all partitions",
         nodes().map(cut_off),
-    )
+    )?;
+    for (direction, is_inward) in [("to", true), ("from", false)] {
+        let what = format!(
+            "seconds from the refusal of connections {direction} a node to writes in all partitions"
+        );
+        print(&what, nodes().map(|node| cut_one_way(&proxied, node, is_inward)))?;
+    }
+    Ok(())
 }
 
 impl Options {
@@ -143,6 +150,30 @@ fn drain(cluster: &TestCluster, node: u16) -> anyhow::Result<f64> {
 fn signal_node(cluster: &TestCluster, node: u16, [fault, end]: [&str; 2]) -> anyhow::Result<f64> {
     let (seconds, _) = lose(cluster, node, || cluster.on_node(fault, node))?;
     cluster.on_node(end, node)?;
+    Ok(seconds)
+}
+
+/// Has all connections to a node fail, or all that it opens.
+fn cut_one_way(cluster: &TestCluster, node: u16, is_inward: bool) -> anyhow::Result<f64> {
+    let cut = |is_cut| match is_inward {
+        true => cluster.proxy(node).refuse(is_cut),
+        false => (1..=3).filter(|other| *other != node).for_each(|other| {
+            cluster.proxy(other).refuse_nodes(if is_cut {
+                std::slice::from_ref(&node)
+            } else {
+                &[]
+            })
+        }),
+    };
+    let fault = || {
+        cut(true);
+        // The node serves others until its lease is over.
+        let other = cluster.superuser(node % 3 + 1)?;
+        let is_down = format!("SELECT state = 'down' FROM shardman.nodes WHERE id = {node}");
+        eventually("the node is down", BOUND, || Ok((other.value(&is_down)? == "t").then_some(())))
+    };
+    let (seconds, ()) = lose(cluster, node, fault)?;
+    cut(false);
     Ok(seconds)
 }
 
