@@ -6,6 +6,7 @@ mod failover;
 #[cfg(test)]
 mod founded;
 mod node;
+mod repetition;
 mod replicas;
 mod restored;
 #[cfg(test)]

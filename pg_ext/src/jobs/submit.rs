@@ -16,9 +16,6 @@ use crate::node::log_client::{self, ask_log};
 use crate::node::role::random_hex;
 use crate::timeouts::JOB_LOG_WAIT_TIMEOUT;
 
-/// How often a submission with an unknown outcome is proposed. Its key prevents duplicates.
-const PROPOSALS: usize = 3;
-
 /// Submits a job of the current user, to be driven by this node as long as it
 /// is there. Returns its id once `shardman.cmd_log` of this node shows it.
 pub fn submit(kind: JobKind) -> Result<JobId, Report> {
@@ -30,17 +27,7 @@ pub fn submit(kind: JobKind) -> Result<JobId, Report> {
 pub fn submit_as(kind: JobKind, key: String, owner: String, home: NodeId) -> Result<JobId, Report> {
     check_read_only(&kind)?;
     let at = log::now();
-    let command = JobCommand::Submit { key, kind, owner, home, at };
-    let mut proposals = 0;
-    let proposed = loop {
-        proposals += 1;
-        match log::propose(command.clone()) {
-            Err(report)
-                if report.code == PgSqlErrorCode::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN
-                    && proposals < PROPOSALS => {}
-            other => break other?,
-        }
-    };
+    let proposed = log::propose(JobCommand::Submit { key, kind, owner, home, at })?;
     match proposed.answer.map_err(log::refused)? {
         Some(JobAnswer::Submitted { id }) => {
             log_client::wait_until_applied(proposed.index)?;

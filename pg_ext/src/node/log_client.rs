@@ -24,6 +24,9 @@ const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardma
 const OLD_COPY: &str = "If a standby of this node or a newer data directory is left, start that one at the node's address. Otherwise shardman.accept_node() on another node has this server take the node's place. Partitions with a replica in sync fail over first; the others lose what was committed since the copy was made.";
 const COPY: &str = "The node itself goes on. Stop this server, or look at its rows in schema shardman_data after shardman.leave_cluster(), which has the copy forget the cluster and changes nothing there.";
 
+/// How often a proposal with an unknown outcome is repeated.
+const REPETITIONS: u32 = 2;
+
 struct Connection {
     stream: UnixStream,
     reader: FrameReader,
@@ -50,7 +53,36 @@ pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report>
     exchange(WaitEvent::MetadataLog, request)
 }
 
+/// Repeats a proposal whose answer was lost with a leader, if that does no harm.
 fn exchange(event: WaitEvent, request: &Request) -> Result<Result<Response, RaftError>, Report> {
+    let answer = exchange_once(event, request)?;
+    let command = match (request, &answer) {
+        (Request::Propose(it), Err(RaftError::OutcomeUnknown)) if it.may_be_repeated() => it,
+        _ => return Ok(answer),
+    };
+    for _ in 0..REPETITIONS {
+        match exchange_once(event, request)? {
+            Ok(Response::Proposed { index, outcome: Outcome::Refused(refusal) }) => {
+                wait_until_applied(index)?;
+                let outcome = match command.is_refused_as_done(&refusal, &local_metadata()?) {
+                    true => Outcome::Applied,
+                    false => Outcome::Refused(refusal),
+                };
+                return Ok(Ok(Response::Proposed { index, outcome }));
+            }
+            Ok(response) => return Ok(Ok(response)),
+            Err(RaftError::OutcomeUnknown) => {}
+            // This says nothing about the first proposal.
+            Err(_) => break,
+        }
+    }
+    Ok(answer)
+}
+
+fn exchange_once(
+    event: WaitEvent,
+    request: &Request,
+) -> Result<Result<Response, RaftError>, Report> {
     let bytes = encode_request(request).map_err(log_error)?;
     let kept = CONNECTION.with_borrow_mut(Option::take);
     if let Some(mut connection) = kept

@@ -22,9 +22,6 @@ use crate::node::log_client::{self, log_error};
 use crate::node::serving::next_request;
 use crate::timeouts::DDL_LOCK_REQUEST_INTERVAL;
 
-/// How often a request is repeated whose outcome is unknown.
-const ATTEMPTS: u32 = 3;
-
 thread_local! {
     static WAITING_AS: Cell<Option<TokenHolder>> = const { Cell::new(None) };
 }
@@ -63,25 +60,20 @@ pub fn take() -> Result<(TokenId, DdlTail), Report> {
 /// Has the log add this backend to the wait queue, unless it is there. Returns the token if the lock is granted.
 fn request_lock(holder: TokenHolder) -> Result<Option<(TokenId, DdlTail)>, Report> {
     let request = Request::Propose(MetadataCommand::Ddl(DdlCommand::StandInLine { holder }));
-    let mut unknown = 0;
-    loop {
-        return match log_client::try_ask(&request)? {
-            Ok(Response::Proposed { outcome, .. }) => match outcome {
-                Outcome::Ddl(DdlAnswer::Granted { token, after }) => Ok(Some((token, after))),
-                Outcome::Ddl(DdlAnswer::InLine) => Ok(None),
-                Outcome::Refused(Refusal::Ddl(refusal @ DdlRefusal::SeveralMajors { .. })) => {
-                    Err(several_majors(&refusal))
-                }
-                Outcome::Refused(refusal) => Err(unexpected(refusal.to_string())),
-                other => Err(unexpected(format!("{other:?}"))),
-            },
-            Ok(other) => Err(unexpected(format!("{other:?}"))),
-            Err(RaftError::OutcomeUnknown) if unknown < ATTEMPTS => {
-                unknown += 1;
-                continue;
+    match log_client::try_ask(&request)? {
+        Ok(Response::Proposed { outcome, .. }) => match outcome {
+            Outcome::Ddl(DdlAnswer::Granted { token, after }) => Ok(Some((token, after))),
+            Outcome::Ddl(DdlAnswer::InLine) => Ok(None),
+            Outcome::Refused(Refusal::Ddl(refusal @ DdlRefusal::SeveralMajors { .. })) => {
+                Err(several_majors(&refusal))
             }
-            Err(error) => Err(no_majority(error)),
-        };
+            Outcome::Refused(refusal) => Err(unexpected(refusal.to_string())),
+            other => Err(unexpected(format!("{other:?}"))),
+        },
+        Ok(other) => Err(unexpected(format!("{other:?}"))),
+        // The lock is given up with the transaction, whether or not it was granted.
+        Err(RaftError::OutcomeUnknown) => Err(no_majority(RaftError::NoLeader)),
+        Err(error) => Err(no_majority(error)),
     }
 }
 

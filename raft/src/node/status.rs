@@ -28,7 +28,7 @@ impl Member {
             cluster_id: Some(self.identity.cluster_id.clone()),
             node_id: Some(self.identity.node_id),
             term: metrics.current_term,
-            leader: voting_leader(&metrics).filter(|_| !self.misses_leader()).map(node_id),
+            leader: voting_leader(&metrics).filter(|_| !self.is_without_leader()).map(node_id),
             last_log: cluster::LogIndex(metrics.last_log_index.unwrap_or(0)),
             committed: log_index(metrics.local_committed),
             applied: self.applied.borrow().index,
@@ -42,13 +42,20 @@ impl Member {
         }
     }
 
+    /// Whether this voter has lost its leader, or as the leader its majority, which may have elected another one.
+    fn is_without_leader(&self) -> bool {
+        let metrics = self.metrics();
+        let misses_majority = quorum_silence(&metrics).is_some_and(|it| it > self.timing.election);
+        self.misses_leader() || metrics.state.is_leader() && misses_majority
+    }
+
     fn state(&self) -> RaftState {
         if !self.is_initialized() {
             return RaftState::Uninitialized;
         }
         match self.metrics().state {
             ServerState::Learner => RaftState::Learner,
-            ServerState::Follower if self.misses_leader() => RaftState::Candidate,
+            _ if self.is_without_leader() => RaftState::Candidate,
             ServerState::Follower => RaftState::Follower,
             ServerState::Candidate => RaftState::Candidate,
             ServerState::Leader => RaftState::Leader,

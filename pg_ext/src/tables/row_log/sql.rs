@@ -1,7 +1,9 @@
 //! The functions of `shardman.logs`.
 
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
-use cluster::row_log::{RowLogAnswer, RowLogCommand, RowLogId, RowLogPosition, Settled};
+use cluster::row_log::{
+    RowLogAnswer, RowLogCommand, RowLogId, RowLogPosition, RowLogRefusal, Settled,
+};
 use pg::relation::{printed_name, qualified_name};
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
@@ -63,11 +65,11 @@ fn add(name: &str) -> Result<(), Report> {
     if local_view()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
         return Ok(());
     }
-    let command = RowLogCommand::Add { name: name.to_owned() };
-    match propose(command)? {
-        Some(RowLogAnswer::Added { .. }) => {}
-        other => return Err(unexpected(other)),
+    // A repeated proposal takes an existing log for its own, so only a free name is proposed.
+    if confirmed_view()?.named(name).is_some() {
+        return Err(refused(RowLogRefusal::NameTaken { name: name.to_owned() }));
     }
+    propose(RowLogCommand::Add { name: name.to_owned() })?;
     // Make sure that the next statement on this node finds the log.
     confirmed_view().map(drop)
 }

@@ -9,7 +9,7 @@ use pg::session::user_id;
 use pg::syscache::relation_name;
 use pg::{OrRaise, Report};
 use pgrx::prelude::*;
-use raft::{Request, Response};
+use raft::RaftError;
 
 use super::blocks;
 use super::bounds::bounds_of;
@@ -17,8 +17,6 @@ use super::identity::is_identity_call;
 use crate::catalog::{ActingAs, ManagedSequence, registry};
 use crate::node::log_client;
 
-/// How often a block is taken again whose answer was lost on the way.
-const ATTEMPTS: u32 = 3;
 /// The sub-id of the object lock that serializes refills. Nothing else locks a relation with it.
 const REFILL: u16 = 1;
 /// The privileges of which one is needed to draw values.
@@ -210,30 +208,21 @@ fn take_block(
 ) -> Result<Option<SequenceBlock>, Report> {
     let command =
         MetadataCommand::TakeSequenceBlock { sequence: sequence.id, bounds: *bounds, count };
-    propose(command)
+    propose(command).map_err(|report| match report.code {
+        // Whether a block was lost is of no concern to the client, whose statement is rolled back.
+        PgSqlErrorCode::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN => {
+            log_client::log_error(RaftError::NoLeader)
+        }
+        _ => report,
+    })
 }
 
 /// Has the log hand out a block.
 pub fn propose(command: MetadataCommand) -> Result<Option<SequenceBlock>, Report> {
-    let request = Request::Propose(command);
-    let mut attempt = 1;
-    loop {
-        match log_client::ask(&request) {
-            Ok(Response::Proposed { outcome, .. }) => match outcome {
-                Outcome::SequenceBlock(block) => return Ok(Some(block)),
-                Outcome::Refused(Refusal::SequenceExhausted) => return Ok(None),
-                _ => return Err(log_client::unexpected_answer()),
-            },
-            Ok(_) => return Err(log_client::unexpected_answer()),
-            // A block whose answer was lost only leaves a gap.
-            Err(report)
-                if attempt < ATTEMPTS
-                    && report.code == PgSqlErrorCode::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN =>
-            {
-                attempt += 1;
-            }
-            Err(report) => return Err(report),
-        }
+    match log_client::propose_any(command)? {
+        Outcome::SequenceBlock(block) => Ok(Some(block)),
+        Outcome::Refused(Refusal::SequenceExhausted) => Ok(None),
+        _ => Err(log_client::unexpected_answer()),
     }
 }
 
