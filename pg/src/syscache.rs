@@ -59,6 +59,13 @@ lookups! {
     function_schema -> Oid = get_func_namespace;
 }
 
+/// A language's name; empty if there is no such language.
+#[allow(unsafe_code)]
+pub fn language_name(language: Oid) -> String {
+    // SAFETY: the lookup takes any OID, and returns a C string or null.
+    unsafe { text_of(pg_sys::get_language_name(language, true)) }
+}
+
 /// The schema of this name; invalid if there is none.
 #[allow(unsafe_code)]
 pub fn find_schema(name: &CStr) -> Oid {

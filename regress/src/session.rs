@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use futures_util::TryStreamExt;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_postgres::error::DbError;
@@ -137,6 +138,42 @@ impl Session {
         let rows =
             self.runtime.block_on(query).with_context(|| format!("no answer to: {sql}"))??;
         rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+    }
+
+    /// What a COPY TO STDOUT has sent, and the error that has ended it, if any.
+    pub fn copy_out(&self, sql: &str) -> anyhow::Result<(Vec<u8>, Option<DbError>)> {
+        let mut sent = Vec::new();
+        let copy = async {
+            let mut parts = std::pin::pin!(self.client.copy_out(sql).await?);
+            while let Some(part) = parts.try_next().await? {
+                sent.extend(part);
+            }
+            Ok::<_, tokio_postgres::Error>(())
+        };
+        let bounded = async { tokio::time::timeout(STATEMENT_BOUND, copy).await };
+        match self.runtime.block_on(bounded).with_context(|| format!("no answer to: {sql}"))? {
+            Ok(()) => Ok((sent, None)),
+            Err(error) => Ok((sent, Some(error.as_db_error().cloned().ok_or(error)?))),
+        }
+    }
+
+    /// Reads a query's first column, of type `integer`, as a driver with a fetch size does: row by row from a named
+    /// portal. `between` runs after the first row, and the transaction is rolled back.
+    pub fn integers_of_portal(&mut self, sql: &str, between: &str) -> anyhow::Result<Vec<i32>> {
+        let fetch = async {
+            let transaction = self.client.transaction().await?;
+            let (portal, mut values) = (transaction.bind(sql, &[]).await?, Vec::new());
+            while let Some(row) = transaction.query_portal(&portal, 1).await?.pop() {
+                values.push(row.try_get(0)?);
+                if values.len() == 1 {
+                    transaction.batch_execute(between).await?;
+                }
+            }
+            transaction.rollback().await?;
+            Ok(values)
+        };
+        let bounded = async { tokio::time::timeout(STATEMENT_BOUND, fetch).await };
+        self.runtime.block_on(bounded).with_context(|| format!("no answer to: {sql}"))?
     }
 
     /// The error that `sql` ends in; an error itself if it succeeds or the

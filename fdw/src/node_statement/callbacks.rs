@@ -4,8 +4,8 @@
 
 use std::ptr::null_mut;
 
-use pg::callback;
 use pg::compat::raw;
+use pg::{Error, callback};
 use pgrx::pg_sys::{
     self, CustomExecMethods, CustomScan, CustomScanMethods, CustomScanState, EState, ScanState,
     TupleTableSlot,
@@ -18,7 +18,7 @@ use super::states::stop_before_final_functions;
 use crate::custom_scan::{
     Calls, Methods, exec_methods, new_state, next_row, register, restart, scan_methods,
 };
-use crate::{modify, nested};
+use crate::{modify, nested, session};
 
 /// The methods of the plan node.
 pub static SCAN_METHODS: Methods<CustomScanMethods> = scan_methods(c"Nodes", create);
@@ -55,22 +55,25 @@ unsafe extern "C-unwind" fn begin(node: *mut CustomScanState, estate: *mut EStat
         });
         let explains = flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32 != 0;
         if !explains && callback(|| Ok(Running::of(node).binds_ahead(estate))) {
-            start(node);
+            start(node, || {
+                let step = session::ahead_of_run(estate, || Running::of(node).start(node))?;
+                Ok(step.unwrap_or(Step::Ready))
+            });
         }
     }
 }
 
-/// Has the other nodes begin.
+/// Has the other nodes begin, by the steps that `next` returns.
 ///
 /// SAFETY: called from a frame without destructors, with a node that has begun.
-unsafe fn start(node: *mut NodesScan) {
+unsafe fn start(node: *mut NodesScan, next: impl Fn() -> Result<Step, Error> + Copy) {
     // SAFETY: the executor's pointers are valid during this call; no destructor is live in this frame.
     unsafe {
         let estate = (*node).scan.ss.ps.state;
         let former = pg_sys::CurrentMemoryContext;
         pg_sys::CurrentMemoryContext = (*estate).es_query_cxt;
         loop {
-            match callback(|| Running::of(node).start(node)) {
+            match callback(next) {
                 Step::Ready => break,
                 Step::Evaluate(evaluation) => {
                     nested::evaluate(evaluation, (*node).scan.ss.ps.ps_ExprContext);
@@ -161,7 +164,7 @@ unsafe extern "C-unwind" fn next(node: *mut ScanState) -> *mut TupleTableSlot {
     // the columns of the fragment.
     unsafe {
         if !(*(*node).running).is_started() {
-            start(node);
+            start(node, || Running::of(node).start(node));
         }
         loop {
             let is_turn = (*(*node).running).is_turn_of_this_node();

@@ -55,7 +55,9 @@ unsafe extern "C-unwind" fn begin(
         callback(|| Running::begin(node));
         if callback(|| Ok(is_cursor((*node).scan.ss.ps.state))) {
             prepare(node);
-            callback(|| Running::of(node).bind());
+            callback(|| {
+                session::ahead_of_run((*node).scan.ss.ps.state, || Running::of(node).bind())
+            });
         }
     }
 }

@@ -60,11 +60,11 @@ pub use registry::{node_participants, take_lost_nodes};
 pub use session::{BEGAN, RESERVED};
 pub(crate) use session::{Request, Session};
 pub(crate) use slot::Slot;
-pub(crate) use statement_snapshot::has_nested_writes;
 pub use statement_snapshot::{
     StatementSnapshot, are_snapshots_wanted_first, calls_functions, share_active_snapshot,
     share_snapshot_with_functions, take_snapshots_first,
 };
+pub(crate) use statement_snapshot::{ahead_of_run, has_nested_writes};
 pub(crate) use statements::Statement;
 pub use supply::{close_suppliers, copy_from, end_level};
 pub(crate) use target::Target;

@@ -38,6 +38,8 @@ pub struct StatementSnapshot {
     is_used_later: Cell<bool>,
     /// The nodes that are to take theirs before the statement runs.
     wanted_first: RefCell<BTreeSet<NodeId>>,
+    /// The error that [`ahead_of_run`] has kept, and the statement that it belongs to.
+    failure: RefCell<Option<(*mut pg_sys::EState, Error)>>,
 }
 
 thread_local! {
@@ -112,6 +114,7 @@ impl StatementSnapshot {
                 scans: Cell::new(0),
                 is_used_later: Cell::new(false),
                 wanted_first: RefCell::default(),
+                failure: RefCell::default(),
             });
             all[place] = Rc::downgrade(&new);
             new
@@ -207,17 +210,52 @@ pub unsafe fn share_active_snapshot(owner: pg_sys::MemoryContext) {
 
 /// Whether a statement that has just been started is waiting for [`take_snapshots_first`]. Raises nothing.
 pub fn are_snapshots_wanted_first() -> bool {
-    let is_wanted = |it: Rc<StatementSnapshot>| !it.wanted_first.borrow().is_empty();
+    let is_wanted = |it: Rc<StatementSnapshot>| {
+        !it.wanted_first.borrow().is_empty() || it.failure.borrow().is_some()
+    };
     ALL.with_borrow(|all| all.iter().filter_map(Weak::upgrade).any(is_wanted))
 }
 
-/// Calls [`StatementSnapshot::take_first`] for a statement that has just been started.
+/// Calls [`StatementSnapshot::take_first`] for a statement that has just been started, or returns the error that
+/// [`ahead_of_run`] has kept.
 ///
 /// # Safety
 /// `estate` belongs to a statement that has been started.
 pub unsafe fn take_snapshots_first(estate: *mut pg_sys::EState) -> Result<(), Error> {
     // SAFETY: the result is dropped here.
-    unsafe { StatementSnapshot::of(estate) }.take_first()
+    let snapshot = unsafe { StatementSnapshot::of(estate) };
+    let failure = snapshot.failure.borrow_mut().take_if(|(of, _)| *of == estate);
+    failure.map_or_else(|| snapshot.take_first(), |(_, error)| Err(error))
+}
+
+/// Has a plan that is being initialized reach other nodes. For a cursor an error is kept for [`take_snapshots_first`],
+/// and this and further steps return `None`: only a portal with a whole plan can wait for a failover.
+///
+/// # Safety
+/// `estate` belongs to a statement that is being started.
+pub unsafe fn ahead_of_run<T>(
+    estate: *mut pg_sys::EState,
+    step: impl FnOnce() -> Result<T, Error>,
+) -> Result<Option<T>, Error> {
+    // SAFETY: the statement has its plan, its snapshot and its memory. Dropping a snapshot raises nothing.
+    unsafe {
+        if !super::belongs_to_cursor(estate) {
+            return step().map(Some);
+        }
+        let snapshot = StatementSnapshot::of(estate);
+        if snapshot.failure.borrow().as_ref().is_some_and(|(of, _)| *of == estate) {
+            return Ok(None);
+        }
+        step().map(Some).or_else(|error| {
+            // A function's cursor may share the snapshot with a statement that has failed.
+            if snapshot.failure.borrow().is_some() {
+                return Err(error);
+            }
+            snapshot.failure.replace(Some((estate, error)));
+            PgMemoryContexts::For((*estate).es_query_cxt).leak_and_drop_on_delete(snapshot);
+            Ok(None)
+        })
+    }
 }
 
 /// The snapshots that the other side of a session has.

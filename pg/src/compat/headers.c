@@ -54,6 +54,9 @@ extern int	pq_peekbyte(void);
 extern void pq_endmsgread(void);
 
 /* pg/src/compat/raw.rs */
+extern PGDLLIMPORT const PQcommMethods *PqCommMethods;
+StaticAssertDecl(offsetof(PQcommMethods, putmessage) == 4 * sizeof(void *) &&
+				 sizeof(PQcommMethods) == 6 * sizeof(void *), "PQcommMethods");
 extern int	errcode(int);
 extern int	errcontext_msg(const char *, ...);
 extern int	errdetail(const char *, ...);

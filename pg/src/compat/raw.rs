@@ -96,6 +96,7 @@ as_in_the_bindings! {
     ) -> *mut QueryDesc;
     fn die(signal: i32);
     fn EndCopyFrom(copy: CopyFromState);
+    fn EnsurePortalSnapshotExists();
     fn err_generic_string(field: c_int, text: *const c_char) -> c_int;
     fn EvalPlanQual(
         state: *mut EPQState,
@@ -288,6 +289,12 @@ as_in_the_bindings! {
     fn pg_detoast_datum(datum: *mut varlena) -> *mut varlena;
     fn pg_detoast_datum_packed(value: *mut varlena) -> *mut varlena;
     fn pg_parse_query(source: *const c_char) -> *mut List;
+    fn pg_plan_queries(
+        queries: *mut List,
+        source: *const c_char,
+        options: c_int,
+        parameters: ParamListInfo,
+    ) -> *mut List;
     fn pg_plan_query(
         query: *mut Query,
         source: *const c_char,
@@ -342,10 +349,22 @@ as_in_the_bindings! {
     fn table_openrv(relation: *const RangeVar, lock: c_int) -> Relation;
     fn table_slot_create(relation: Relation, list: *mut *mut List) -> *mut TupleTableSlot;
     fn ThrowErrorData(edata: *mut ErrorData);
+    fn UtilityTupleDescriptor(statement: *mut Node) -> TupleDesc;
+}
+
+/// `PQcommMethods`: the functions through which a backend sends to its client. `headers.c` checks the layout.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct CommMethods {
+    pub before: [*const c_void; 4],
+    pub put_message: unsafe extern "C-unwind" fn(c_char, *const c_char, usize) -> c_int,
+    pub after: *const c_void,
 }
 
 // `headers.c` checks these declarations.
 unsafe extern "C-unwind" {
+    pub static mut PqCommMethods: *const CommMethods;
+
     pub fn errcode(sqlerrcode: c_int) -> c_int;
     pub fn errcontext_msg(fmt: *const c_char, ...) -> c_int;
     pub fn errdetail(format: *const c_char, ...) -> c_int;

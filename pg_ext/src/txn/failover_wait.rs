@@ -1,19 +1,17 @@
 //! Which statements wait for a failover and run again instead of failing, and for how long they wait.
 //!
 //! A promotion needs the locks of the statements that wait for it. So only the first statement of a transaction can
-//! wait: rolling it back loses nothing. `pg::restart` does that, and `entry::hooks::executor_run` has the loop.
+//! wait: rolling it back loses nothing. `pg::restart` does that, and `entry::hooks::repeat` has the loop.
 
 use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
 use cluster::metadata::Outlook;
 use cluster::{LogIndex, NodeId};
-use pg::lists::{cells, entry_at};
 use pg::restart::{Restart, catch_error};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::wait::{WaitEvent, sleep};
-use pg::{Error, Report, SqlState, functions, syscache, transaction};
-use pgrx::PgRelation;
+use pg::{Error, Report, SqlState, transaction};
 use pgrx::prelude::*;
 
 use crate::node::session_kind::is_known_user_session;
@@ -21,18 +19,6 @@ use crate::node::{log_client, outages, serving};
 use crate::settings;
 use crate::timeouts::FAILOVER_WAIT_POLL_INTERVAL;
 use crate::txn::{advisory, old_snapshots};
-
-/// Volatile built-in functions that may be called again.
-const REPEATABLE_FUNCTIONS: [&str; 8] = [
-    "clock_timestamp",
-    "gen_random_uuid",
-    "nextval",
-    "pg_sleep",
-    "random",
-    "timeofday",
-    "uuidv4",
-    "uuidv7",
-];
 
 thread_local! {
     /// Whether a statement other than BEGIN has run in the transaction.
@@ -109,7 +95,7 @@ impl Cause {
 /// As for [`catch_error`].
 #[allow(unsafe_code)]
 pub unsafe fn catch_curable(
-    restart: &Restart,
+    restart: &impl Restart,
     work: impl FnOnce() + Copy,
 ) -> Option<*mut pg_sys::ErrorData> {
     // SAFETY: the second function is called after an error of `work`.
@@ -196,45 +182,4 @@ impl Wait {
         }
         Ok(false)
     }
-}
-
-/// Whether a rollback undoes all that a query does, apart from drawing sequence values. A user's volatile function or
-/// trigger may send mail, or take a session's lock.
-///
-/// # Safety
-/// `query` is rewritten, and its tables are locked.
-#[allow(unsafe_code)]
-pub unsafe fn may_repeat(query: *mut pg_sys::Query) -> Result<bool, Report> {
-    // SAFETY: only the top level and its WITH queries can write, and `resultRelation` is an index of their range table.
-    unsafe {
-        let with = cells::<pg_sys::CommonTableExpr>((*query).cteList);
-        let parts = with.map(|it| (*it).ctequery.cast::<pg_sys::Query>()).chain([query]);
-        let mut targets = parts
-            .filter(|part| (**part).resultRelation > 0)
-            .map(|part| (*entry_at((*part).rtable, (*part).resultRelation)).relid);
-        Ok(!targets.any(has_users_triggers) && !functions::calls_any(query.cast(), has_effects))
-    }
-}
-
-fn has_effects(function: pg_sys::Oid) -> bool {
-    let is_built_in = function.to_u32() < pg_sys::FirstNormalObjectId;
-    syscache::volatility(function) == pg_sys::PROVOLATILE_VOLATILE
-        && !(is_built_in && REPEATABLE_FUNCTIONS.contains(&&*syscache::function_name(function)))
-}
-
-#[allow(unsafe_code)]
-fn has_users_triggers(table: pg_sys::Oid) -> bool {
-    let own = syscache::find_schema(c"shardman");
-    // SAFETY: the description is null or has `numtriggers` entries, which are copied before any lookup.
-    let functions: Vec<_> = unsafe {
-        let table = PgRelation::with_lock(table, pg_sys::AccessShareLock as i32);
-        let Some(all) = pg::relation::entry(&table).trigdesc.as_ref() else { return false };
-        let all = std::slice::from_raw_parts(all.triggers, all.numtriggers as usize);
-        all.iter().map(|trigger| trigger.tgfoid).collect()
-    };
-    let is_users = |function: &pg_sys::Oid| {
-        function.to_u32() >= pg_sys::FirstNormalObjectId
-            && syscache::function_schema(*function) != own
-    };
-    functions.iter().any(is_users)
 }

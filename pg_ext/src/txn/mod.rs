@@ -8,6 +8,7 @@ pub mod failover_wait;
 pub mod gate;
 pub mod held_cursors;
 pub mod in_doubt;
+pub mod lasting_effects;
 pub mod old_snapshots;
 pub mod postmaster_death;
 pub mod recovery;

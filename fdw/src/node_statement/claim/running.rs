@@ -112,7 +112,9 @@ impl Running {
             let snapshot = StatementSnapshot::of(estate);
             if session::belongs_to_cursor(estate) {
                 // A cursor looks for rows later, and is not to see what is written meanwhile.
-                Everywhere::open(&other_nodes_of(claim.table())?)?.take(&snapshot)?;
+                session::ahead_of_run(estate, || {
+                    Everywhere::open(&other_nodes_of(claim.table())?)?.take(&snapshot)
+                })?;
             }
             let state = Running {
                 writers: claim.key.iter().map(writer).collect(),

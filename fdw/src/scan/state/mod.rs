@@ -142,7 +142,7 @@ impl ScanState {
                     state.time_snapshot(Timing::First)?;
                 }
                 state.keeps_rows = may_be_rescanned(statement_here, (*plan).scan.plan.plan_node_id);
-                state.bind_ahead()?;
+                session::ahead_of_run(estate, || state.bind_ahead())?;
             }
             let mut home = PgMemoryContexts::For(context);
             (*node).fdw_state = home.leak_and_drop_on_delete(state).cast();

@@ -15,7 +15,7 @@ use crate::node::session_kind::{is_call_session, is_node_session};
 use crate::rpc::call_session;
 use crate::settings::{self, ConsistencyModel};
 use crate::timeouts::DECLINED_CALL_RETRY_INTERVAL;
-use crate::txn::advisory;
+use crate::txn::{advisory, lasting_effects};
 
 thread_local! {
     /// When each node has last declined a call of a function.
@@ -71,7 +71,13 @@ fn delegate(call: Call) -> Result<bool, Error> {
     };
     let outcome = match state_of_session(&registry) {
         Some(reason) => Err(Declined::NotSent(reason)),
-        None => run_elsewhere(call, &distributed, has_just_declined)?,
+        None => {
+            lasting_effects::note_delegation(true);
+            let outcome = run_elsewhere(call, &distributed, has_just_declined);
+            let has_not_run = matches!(outcome, Ok(Err(_)) | Err(Error::ConnectionLost { .. }));
+            lasting_effects::note_delegation(!has_not_run);
+            outcome?
+        }
     };
     let reason = match outcome {
         Ok(()) => {

@@ -19,10 +19,16 @@ pub fn install() {
     }
 }
 
+/// Finishes a statement, unless the hook of `ExecutorRun` has done that.
+///
+/// SAFETY: the statement has run, and the caller is a frame without destructors.
 #[allow(unsafe_code)]
-unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
-    // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
+pub unsafe extern "C-unwind" fn finish(statement: *mut pg_sys::QueryDesc) {
+    // SAFETY: a statement that has run has its executor's state, and this frame has no destructors.
     unsafe {
+        if (*(*statement).estate).es_finished {
+            return;
+        }
         if actions::concerns(statement) {
             pg::callback(|| Ok(actions::check_statement(statement)?));
         }

@@ -1,20 +1,17 @@
-//! ExecutorRun_hook: runs the first statement of a transaction again after a failover, instead of failing it.
-//! `txn::failover_wait` decides, and `pg::restart` acts. A query that only calls a function may be delegated.
-//! All functions are frames without destructors.
+//! ExecutorRun_hook: the first statement of a transaction may wait for a failover, and a query that only calls a function
+//! may be delegated. All functions are frames without destructors.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
-
 use fdw::calls::Call;
-use fdw::session::take_lost_nodes;
 use pg::compat::{Run, RunHook, raw};
-use pg::restart::Restart;
+use pg::restart::QueryRestart;
 use pgrx::prelude::*;
 
-use super::calls;
+use super::repeat::repeat;
+use super::{calls, executor_finish};
 use crate::rpc::call_session::{self, MOST_ROWS};
-use crate::txn::failover_wait::{self, Cause, Wait, catch_curable, may_repeat};
-use crate::txn::{deadlock, statement_snapshot};
+use crate::txn::failover_wait::{self, catch_curable};
+use crate::txn::statement_snapshot;
 
 static mut PREVIOUS: pg_sys::ExecutorRun_hook_type = None;
 
@@ -32,21 +29,39 @@ impl RunHook for Hook {
     unsafe fn run(run: Run) {
         // SAFETY: PostgreSQL passes a started statement to its hook.
         unsafe {
+            let again = |restart: QueryRestart| {
+                restart.start().then(|| attempt_whole(run, restart)).is_some()
+            };
             if let Some(error) = failover_wait::take_failed_start(run.statement) {
-                match Restart::of(run.statement) {
-                    Some(restart) => return repeat(run, restart, error),
+                match QueryRestart::of(run.statement) {
+                    Some(restart) => return repeat(restart, error, again),
                     None => raw::ReThrowError(error),
                 }
             }
             if !statement_snapshot::is_the_portals(&*run.statement) {
                 return attempt(run);
             }
-            let restart = if failover_wait::may_wait() { Restart::of(run.statement) } else { None };
+            let restart =
+                failover_wait::may_wait().then(|| QueryRestart::of(run.statement)).flatten();
             failover_wait::note_work();
             let Some(restart) = restart else { return attempt(run) };
-            if let Some(error) = catch_curable(&restart, || attempt(run)) {
-                repeat(run, restart, error);
+            if let Some(error) = catch_curable(&restart, || attempt_whole(run, restart)) {
+                repeat(restart, error, again);
             }
+        }
+    }
+}
+
+/// Runs a statement that may be repeated. A write is finished, too, since its AFTER triggers and the checks of its keys
+/// need other nodes. In `ExecutorFinish` it could not be repeated: the portal has read its number of rows by then.
+///
+/// SAFETY: the statement has been started.
+unsafe fn attempt_whole(run: Run, restart: QueryRestart) {
+    // SAFETY: the portal is active, and the statement has run to its end.
+    unsafe {
+        attempt(run);
+        if restart.runs_at_once() {
+            executor_finish::finish(run.statement);
         }
     }
 }
@@ -75,38 +90,6 @@ unsafe fn attempt(run: Run) {
             pg::callback(|| {
                 Err(call_session::decline(&format!("more than {MOST_ROWS} rows")).into())
             })
-        }
-    }
-}
-
-/// Runs the statement until it succeeds. If that is hopeless, the client gets the error of the last attempt.
-///
-/// SAFETY: the statement has failed with `error`, unnoticed by the client.
-#[cold]
-unsafe fn repeat(run: Run, mut restart: Restart, mut error: *mut pg_sys::ErrorData) {
-    let mut wait = Wait::begin();
-    loop {
-        let is_started = Cell::new(false);
-        // SAFETY: the statement was its transaction's first, and the catch requires that it is still unnoticed.
-        unsafe {
-            restart.roll_back();
-            failover_wait::note_work();
-            deadlock::discard_late_cancel();
-            let cause = Cause::of_caught(&*error);
-            if !pg::callback(|| Ok(wait.until_next_attempt(cause, &take_lost_nodes())?)) {
-                raw::ReThrowError(error);
-            }
-            let again = || {
-                is_started.set(restart.start(may_repeat));
-                if is_started.get() {
-                    attempt(run);
-                }
-            };
-            match catch_curable(&restart, again) {
-                Some(next) => raw::FreeErrorData(std::mem::replace(&mut error, next)),
-                None if is_started.get() => return,
-                None => raw::ReThrowError(error),
-            }
         }
     }
 }

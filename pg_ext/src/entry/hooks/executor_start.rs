@@ -5,7 +5,7 @@ use std::ffi::c_int;
 
 use fdw::session;
 use pg::compat::raw;
-use pg::restart::Restart;
+use pg::restart::QueryRestart;
 use pgrx::prelude::*;
 
 use super::{action_depth, check_plans, guarded, partition_check, row_requests, sender_triggers};
@@ -56,7 +56,7 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             pg::callback(|| Ok(check_plans::compare(&*statement, query)?));
         }
         let restart =
-            (is_run && failover_wait::may_wait()).then(|| Restart::of(statement)).flatten();
+            (is_run && failover_wait::may_wait()).then(|| QueryRestart::of(statement)).flatten();
         if failover_wait::has_postponed(statement) {
             // The error is that of a portal that was never run.
             guarded(|| drop(failover_wait::take_postponed(statement)));
@@ -81,12 +81,15 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             && (replicated::concerns(statement) || (*(*statement).plannedstmt).hasModifyingCTE)
         {
             taken = pg::callback(|| match replicated::needs_writer_lock(statement)? {
-                true => Ok(snapshot::before_waiting(statement)?),
+                true => snapshot::before_waiting(statement)
+                    .or_else(|report| or_postpone(report.into()).map(|()| None)),
                 false => Ok(None),
             });
         }
         if is_run && replicated::concerns(statement) {
-            pg::callback(|| Ok(replicated::before_statement(statement)?));
+            pg::callback(|| {
+                replicated::before_statement(statement).or_else(|it| or_postpone(it.into()))
+            });
         }
         if !(was_serving && serving::serves_clients()) && is_run && pg_sys::ParallelWorkerNumber < 0
         {

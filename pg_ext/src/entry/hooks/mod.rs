@@ -30,6 +30,7 @@ mod partial_state;
 mod partition_check;
 mod partitionwise;
 mod planner;
+mod repeat;
 mod row_requests;
 mod scrolling;
 mod sender_triggers;

@@ -14,6 +14,7 @@ use crate::ddl;
 use crate::node::serving;
 use crate::rpc::effective_user;
 use crate::tables::sequence;
+use crate::txn::lasting_effects;
 
 /// The OID of `pg_largeobject`, which the bindings lack.
 const LARGE_OBJECTS: pg_sys::Oid = pg_sys::Oid::from_u32(2613);
@@ -45,6 +46,7 @@ unsafe extern "C-unwind" fn object_access(
             guarded(serving::wait_for_names);
         }
         if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE {
+            lasting_effects::note_function(object);
             calls::before_function(object);
             if ActingAs::has_rights_of_extension() {
                 pg::callback(|| Ok(users_functions::before_lookup(object)?));

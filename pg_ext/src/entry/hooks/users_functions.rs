@@ -13,6 +13,7 @@ use pgrx::pg_sys::{FmgrHookEventType, Oid};
 use pgrx::prelude::*;
 
 use crate::catalog::ActingAs;
+use crate::txn::lasting_effects;
 
 static mut PREVIOUS_NEEDS: pg_sys::needs_fmgr_hook_type = None;
 static mut PREVIOUS: pg_sys::fmgr_hook_type = None;
@@ -89,6 +90,8 @@ fn is_reading_literal() -> bool {
 }
 
 unsafe extern "C-unwind" fn is_needed(function: Oid) -> bool {
+    // The functions of triggers pass no other hook.
+    lasting_effects::note_function(function);
     // SAFETY: PostgreSQL passes valid arguments to its hook, and this frame has no destructors.
     NEXT.take() == Some(function) || unsafe { PREVIOUS_NEEDS.is_some_and(|needs| needs(function)) }
 }

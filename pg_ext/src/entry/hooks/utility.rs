@@ -7,9 +7,11 @@ use std::ptr;
 use fdw::calls::Call;
 use fdw::node_statement;
 use pg::compat::raw;
+use pg::restart::UtilityRestart;
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
+use super::repeat::repeat;
 use super::{calls, changed_names, copy, guarded, truncate};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::ddl::{self, Finish, Reach, Received, Step};
@@ -19,7 +21,7 @@ use crate::tables::references;
 use crate::tables::unique::{self, KeyMaintenance};
 use crate::txn::statement_snapshot::CopySnapshot;
 use crate::txn::sync_commit::wait;
-use crate::txn::{advisory, failover_wait, held_cursors};
+use crate::txn::{advisory, failover_wait, held_cursors, lasting_effects};
 
 /// The hook that was there before us.
 static mut PREVIOUS: pg_sys::ProcessUtility_hook_type = None;
@@ -88,10 +90,50 @@ unsafe extern "C-unwind" fn process_utility(
     dest: *mut pg_sys::DestReceiver,
     completion: *mut pg_sys::QueryCompletion,
 ) {
-    // SAFETY: the arguments are PostgreSQL's own; the frame holds plain data
-    // only, so an error may jump over it.
+    // SAFETY: the arguments are PostgreSQL's own; the frame holds plain data only, so an error may jump over it.
     unsafe {
-        let is_begin = is_begin((*pstmt).utilityStmt);
+        let attempt = |pstmt| {
+            run(pstmt, query_string, read_only_tree, context, params, query_env, dest, completion)
+        };
+        if is_begin((*pstmt).utilityStmt) {
+            return attempt(pstmt);
+        }
+        let mut restart = None;
+        if context != pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL {
+            lasting_effects::note_utility((*(*pstmt).utilityStmt).type_);
+        } else if failover_wait::may_wait() {
+            restart = UtilityRestart::begin(pstmt);
+        }
+        failover_wait::note_work();
+        match restart {
+            Some(restart) => {
+                if let Some(error) = failover_wait::catch_curable(&restart, || attempt(pstmt)) {
+                    repeat(restart, error, |restart| restart.start().map(attempt).is_some());
+                }
+            }
+            None => attempt(pstmt),
+        }
+        // A procedure may have begun another transaction.
+        failover_wait::note_work();
+    }
+}
+
+/// Runs the statement once.
+///
+/// SAFETY: the arguments are those of `ProcessUtility`.
+#[allow(clippy::too_many_arguments)]
+unsafe fn run(
+    pstmt: *mut pg_sys::PlannedStmt,
+    query_string: *const c_char,
+    read_only_tree: bool,
+    context: pg_sys::ProcessUtilityContext::Type,
+    params: pg_sys::ParamListInfo,
+    query_env: *mut pg_sys::QueryEnvironment,
+    dest: *mut pg_sys::DestReceiver,
+    completion: *mut pg_sys::QueryCompletion,
+) {
+    // SAFETY: the frame holds plain data only, so an error may jump over it.
+    unsafe {
         if call_session::is_calling() {
             pg::callback(|| Ok(call_session::check_utility((*pstmt).utilityStmt)?));
         }
@@ -156,9 +198,6 @@ unsafe extern "C-unwind" fn process_utility(
         } else if !completion.is_null() {
             (*completion).commandTag = decision.tag;
             (*completion).nprocessed = 0;
-        }
-        if !is_begin {
-            failover_wait::note_work();
         }
         if !decision.finish.is_null() {
             // `before` has leaked both into a context that outlives the statement.

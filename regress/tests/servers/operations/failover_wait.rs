@@ -13,11 +13,15 @@ use crate::waiting::{code_of, pause_worker, until};
 /// Longer than any failover on a busy machine.
 const PATIENT: &str = "SET shardman.failover_wait = '50s'";
 
-type Client<'a> = &'a (dyn Fn(&Session, i64) -> anyhow::Result<()> + Sync);
+pub type Client<'a> = &'a (dyn Fn(&mut Session, i64) -> anyhow::Result<()> + Sync);
 
 /// Has each client run on nodes 1 and 2 right after `fault`, with a key of its own from node 3. Node 1 is the promotion
 /// target, where the failover needs the clients' locks.
-fn after_fault(cluster: &TestCluster, fault: &str, clients: &[Client<'_>]) -> anyhow::Result<()> {
+pub fn after_fault(
+    cluster: &TestCluster,
+    fault: &str,
+    clients: &[Client<'_>],
+) -> anyhow::Result<()> {
     let mut keys = keys_on_node(cluster, T, 3)?.into_iter();
     let mut ready = Vec::new();
     for (at, client) in clients.iter().enumerate() {
@@ -35,17 +39,17 @@ fn after_fault(cluster: &TestCluster, fault: &str, clients: &[Client<'_>]) -> an
     std::thread::scope(|scope| {
         let running: Vec<_> = ready
             .into_iter()
-            .map(|(client, session, key)| scope.spawn(move || client(&session, key)))
+            .map(|(client, mut session, key)| scope.spawn(move || client(&mut session, key)))
             .collect();
         running.into_iter().try_for_each(|client| client.join().expect("no panic"))
     })
 }
 
-fn value_of(session: &Session, key: i64) -> anyhow::Result<i64> {
+pub fn value_of(session: &Session, key: i64) -> anyhow::Result<i64> {
     session.integer(&format!("SELECT v FROM {T} WHERE id = {key}"))
 }
 
-fn add_one(key: i64) -> String {
+pub fn add_one(key: i64) -> String {
     format!("UPDATE {T} SET v = v + 1 WHERE id = {key}")
 }
 
@@ -229,7 +233,9 @@ fn a_write_that_connects_before_it_runs_waits_too() -> anyhow::Result<()> {
 #[test]
 fn a_statement_is_not_repeated_if_a_rollback_would_be_noticed() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
-    one.run("CREATE FUNCTION mails() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'")?;
+    one.run(
+        "CREATE FUNCTION mails() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM setseed(0); RETURN NEW; END'",
+    )?;
     one.run(&format!("CREATE TRIGGER mails BEFORE DELETE ON {T} EXECUTE FUNCTION mails()"))?;
     one.run(&format!(
         "SET shardman.broadcast_ddl = on;

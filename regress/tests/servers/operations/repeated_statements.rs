@@ -1,0 +1,202 @@
+//! The kinds of statements that run again after a failover: utility statements, portals, and those with users' code.
+
+use anyhow::{Context, ensure};
+use regress::{Session, keys_on_node};
+
+use super::failover_wait::{Client, add_one, after_fault, value_of};
+use super::promotion::{T, cluster_of, create};
+
+fn fails_at_once(session: &Session, sql: &str) -> anyhow::Result<()> {
+    let failure = session.failure(sql)?;
+    ensure!(["08001", "08006"].contains(&failure.code().code()), "{failure:?}");
+    Ok(())
+}
+
+#[test]
+fn utility_statements_that_run_queries_wait_for_a_failover() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run(&format!(
+        "SET shardman.broadcast_ddl = on;
+         CREATE PROCEDURE add(key int, INOUT total int) LANGUAGE plpgsql AS $$ BEGIN
+             UPDATE {T} SET v = v + total WHERE id = key RETURNING v INTO total;
+             COMMIT;
+         END $$"
+    ))?;
+    let executes: Client<'_> = &|session, key| {
+        session.run(&format!("PREPARE p(int) AS SELECT id FROM {T} WHERE id IN ($1, -1)"))?;
+        ensure!(session.integer(&format!("EXECUTE p({key})"))? == key);
+        Ok(())
+    };
+    let executes_write: Client<'_> = &|session, key| {
+        session.run(&format!("PREPARE p AS {}", add_one(key)))?;
+        ensure!(session.answer("EXECUTE p")?.counts == [1] && value_of(session, key)? == 1);
+        Ok(())
+    };
+    let explains: Client<'_> = &|session, key| {
+        let plan =
+            session.rows(&format!("BEGIN; EXPLAIN (ANALYZE, FORMAT JSON) {}", add_one(key)))?;
+        ensure!(plan.len() == 1 && value_of(session, key)? == 1);
+        session.run("ROLLBACK")?;
+        ensure!(value_of(session, key)? == 0);
+        Ok(())
+    };
+    let calls: Client<'_> = &|session, key| {
+        ensure!(session.integers_with("CALL add($1, $2)", &[key as i32, 3])? == [3]);
+        ensure!(value_of(session, key)? == 3);
+        Ok(())
+    };
+    let does: Client<'_> = &|session, key| {
+        session.run(&format!("DO $$ BEGIN {}; END $$", add_one(key)))?;
+        ensure!(value_of(session, key)? == 1);
+        Ok(())
+    };
+    let copies: Client<'_> = &|session, _| {
+        let (sent, error) =
+            session.copy_out(&format!("COPY {T} (id) TO STDOUT (FORMAT csv, HEADER)"))?;
+        let sent = String::from_utf8(sent)?;
+        let ids = sent.strip_prefix("id\n").context("no header")?.lines().map(str::parse);
+        let mut ids = ids.collect::<Result<Vec<i32>, _>>()?;
+        ids.sort_unstable();
+        ensure!(error.is_none() && ids.into_iter().eq(1..=100), "{error:?}: {sent}");
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[executes, executes_write, explains, calls, does, copies])
+}
+
+#[test]
+fn a_copy_that_may_be_repeated_sends_its_rows_before_its_error() -> anyhow::Result<()> {
+    let (_cluster, one) = cluster_of(3)?;
+    for rows in [2, 10_000] {
+        let (sent, error) = one.copy_out(&format!(
+            "COPY (SELECT i + 0 / ({rows} + 1 - i) FROM generate_series(1, 20000) AS i) TO STDOUT"
+        ))?;
+        let expected: String = (1..=rows).map(|it| format!("{it}\n")).collect();
+        ensure!(sent == expected.as_bytes() && error.is_some_and(|it| it.code().code() == "22012"));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_named_portal_waits_for_a_failover_and_keeps_its_snapshot() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run(&format!("INSERT INTO {T} SELECT i, 0 FROM generate_series(101, 3000) AS i"))?;
+    let fetches: Client<'_> = &|session, key| {
+        let own = format!("id % 100 = {key} % 100");
+        let sorted = format!("SELECT v FROM {T} WHERE {own} ORDER BY id");
+        let values =
+            session.integers_of_portal(&sorted, &format!("UPDATE {T} SET v = 1 WHERE {own}"))?;
+        ensure!(values == [0; 30], "{values:?}");
+        Ok(())
+    };
+    let fetches_one: Client<'_> = &|session, key| {
+        let sql = format!("SELECT id FROM {T} WHERE id = {key}");
+        ensure!(session.integers_of_portal(&sql, "")? == [key as i32]);
+        Ok(())
+    };
+    let scans: Client<'_> = &|session, key| {
+        session.run("SET shardman.enable_node_statements = off")?;
+        fetches(session, key)
+    };
+    after_fault(&cluster, "kill", &[fetches, fetches_one, scans])
+}
+
+#[test]
+fn writes_wait_for_a_failover_in_functions_triggers_and_key_checks() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    create(&one, "child", 3, 1)?;
+    let here = keys_on_node(&cluster, "child", 1)?[0];
+    one.run(&format!(
+        "SET shardman.broadcast_ddl = on;
+         CREATE TABLE audit (id int) WITH (global);
+         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             INSERT INTO audit VALUES (NEW.id);
+             RETURN NEW;
+         END $$;
+         CREATE TRIGGER audit AFTER UPDATE ON {T} FOR EACH ROW EXECUTE FUNCTION audit();
+         CREATE FUNCTION add_one(key int) RETURNS int LANGUAGE sql
+         AS 'UPDATE {T} SET v = v + 1 WHERE id = key RETURNING v'"
+    ))?;
+    one.run(&format!(
+        "UPDATE child SET v = NULL; ALTER TABLE child ADD FOREIGN KEY (v) REFERENCES {T}"
+    ))?;
+    let is_audited_once = |session: &Session, key| {
+        ensure!(session.integer(&format!("SELECT count(*) FROM audit WHERE id = {key}"))? == 1);
+        Ok(())
+    };
+    let fires: Client<'_> = &|session, key| {
+        ensure!(session.answer(&add_one(key))?.counts == [1] && value_of(session, key)? == 1);
+        is_audited_once(session, key)
+    };
+    let calls: Client<'_> = &|session, key| {
+        ensure!(session.integer(&format!("SELECT add_one({key})"))? == 1);
+        is_audited_once(session, key)
+    };
+    let replicates: Client<'_> = &|session, key| {
+        ensure!(session.answer(&format!("INSERT INTO audit VALUES ({key})"))?.counts == [1]);
+        is_audited_once(session, key)
+    };
+    let references: Client<'_> = &|session, key| {
+        let sql = format!("UPDATE child SET v = {key} WHERE id = {here} RETURNING v");
+        ensure!(session.integer(&sql)? == key);
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[fires, calls, replicates, references])
+}
+
+#[test]
+fn a_delegated_call_waits_for_a_failover_on_either_node() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run(&format!(
+        "SET shardman.broadcast_ddl = on;
+         CREATE PROCEDURE pay(payer int, payee int) LANGUAGE plpgsql AS $$ BEGIN
+             PERFORM FROM {T} WHERE id = payer;
+             UPDATE {T} SET v = v + 1 WHERE id = payee;
+         END $$;
+         SELECT shardman.distribute_function('pay(int, int)', 'payer', colocate_with => '{T}')"
+    ))?;
+    let alive = keys_on_node(&cluster, T, 2)?[0];
+    let pays = |session: &Session, payer, payee| {
+        session.run(&format!("CALL pay({payer}, {payee})"))?;
+        ensure!(value_of(session, payee)? == 1);
+        Ok(())
+    };
+    let clients: [Client<'_>; 2] =
+        [&|session, key| pays(session, key, key), &|session, key| pays(session, alive, key)];
+    after_fault(&cluster, "kill", &clients)
+}
+
+#[test]
+fn code_whose_effects_outlast_a_rollback_runs_once() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run(
+        "SET shardman.broadcast_ddl = on;
+         CREATE FUNCTION locks(key int) RETURNS int STABLE LANGUAGE plpgsql
+         AS 'BEGIN PERFORM pg_advisory_lock(key); RETURN key; END'",
+    )?;
+    let locks: Client<'_> = &|session, key| {
+        fails_at_once(session, &format!("SELECT v FROM {T} WHERE id = locks({key})"))
+    };
+    let prepares: Client<'_> = &|session, key| {
+        fails_at_once(
+            session,
+            &format!("DO $$ BEGIN PREPARE p AS SELECT; {}; END $$", add_one(key)),
+        )
+    };
+    let commits: Client<'_> = &|session, key| {
+        session.run("CREATE TEMP TABLE runs ()")?;
+        let body = format!("INSERT INTO runs DEFAULT VALUES; COMMIT; {}", add_one(key));
+        fails_at_once(session, &format!("DO $$ BEGIN {body}; END $$"))?;
+        ensure!(session.integer("SELECT count(*) FROM runs")? == 1);
+        Ok(())
+    };
+    let has_sent_rows: Client<'_> = &|session, key| {
+        let last =
+            format!("CASE i WHEN 10000 THEN (SELECT v FROM {T} WHERE id = {key} + i - i) END");
+        let (sent, error) = session.copy_out(&format!(
+            "COPY (SELECT {last} FROM generate_series(1, 10000) AS i) TO STDOUT"
+        ))?;
+        ensure!(error.is_some() && sent == "\\N\n".repeat(9999).as_bytes(), "{error:?}");
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[locks, prepares, commits, has_sent_rows])
+}
