@@ -14,7 +14,7 @@ use pg::wait::{WaitEvent, sleep};
 use pg::{Error, Report, SqlState, transaction};
 use pgrx::prelude::*;
 
-use crate::node::session_kind::is_known_user_session;
+use crate::node::session_kind::{is_known_user_session, is_node_session};
 use crate::node::{log_client, outages, serving};
 use crate::settings;
 use crate::timeouts::FAILOVER_WAIT_POLL_INTERVAL;
@@ -44,6 +44,12 @@ pub fn may_wait() -> bool {
         && transaction::xid_if_any() == pg_sys::InvalidTransactionId
         // The node may have taken the lock with it, which the client has to hear before anything more is done.
         && !advisory::holds_any()
+}
+
+/// Like [`may_wait`], for a statement that no planner has seen. It may be the first of its session, whose kind is not
+/// known then.
+pub fn may_utility_wait() -> bool {
+    serving::may_any_fail_over() && !transaction::has_failed() && !is_node_session() && may_wait()
 }
 
 /// Why an attempt has failed, as far as waiting may cure it. The attempt is known to be rolled back.

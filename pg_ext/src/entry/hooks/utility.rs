@@ -101,7 +101,7 @@ unsafe extern "C-unwind" fn process_utility(
         let mut restart = None;
         if context != pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL {
             lasting_effects::note_utility((*(*pstmt).utilityStmt).type_);
-        } else if failover_wait::may_wait() {
+        } else if pg::callback(|| Ok(failover_wait::may_utility_wait())) {
             restart = UtilityRestart::begin(pstmt);
         }
         failover_wait::note_work();

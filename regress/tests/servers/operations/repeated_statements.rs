@@ -22,6 +22,7 @@ fn utility_statements_that_run_queries_wait_for_a_failover() -> anyhow::Result<(
              COMMIT;
          END $$"
     ))?;
+    cluster.superuser(2)?.run("ALTER DATABASE postgres SET shardman.failover_wait = '50s'")?;
     let executes: Client<'_> = &|session, key| {
         session.run(&format!("PREPARE p(int) AS SELECT id FROM {T} WHERE id IN ($1, -1)"))?;
         ensure!(session.integer(&format!("EXECUTE p({key})"))? == key);
@@ -45,7 +46,9 @@ fn utility_statements_that_run_queries_wait_for_a_failover() -> anyhow::Result<(
         ensure!(value_of(session, key)? == 3);
         Ok(())
     };
-    let does: Client<'_> = &|session, key| {
+    let does: Client<'_> = &|_, key| {
+        // The statement is the first of its session.
+        let session = &cluster.session(2)?;
         session.run(&format!("DO $$ BEGIN {}; END $$", add_one(key)))?;
         ensure!(value_of(session, key)? == 1);
         Ok(())
