@@ -9,6 +9,7 @@ use crate::NodeId;
 use crate::ddl_log::DdlLog;
 use crate::log_limits::LogLimits;
 use crate::row_log::{ClusterState, RowLogs};
+use crate::txn::TransactionName;
 
 /// The metadata, and row logs beside it: those change with every transaction of
 /// users and hold rows, while the metadata is looked at as a whole and copied.
@@ -36,6 +37,10 @@ impl ClusterState for Metadata {
 
     fn nodes_with_schema(&self) -> Vec<NodeId> {
         self.nodes().filter(|member| member.state.holds_schema()).map(|member| member.id).collect()
+    }
+
+    fn decided_by_failover(&self, transaction: TransactionName) -> Option<bool> {
+        self.failover_outcome(transaction.coordinator).map(|it| it.commits(transaction))
     }
 }
 

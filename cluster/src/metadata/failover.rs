@@ -22,7 +22,7 @@ pub struct FailoverOutcome {
     /// The incarnation in which the node failed.
     #[serde(rename = "life")]
     pub incarnation: Incarnation,
-    /// Incarnation and id of each committed transaction that may still have a prepared part.
+    /// Incarnation and id of each committed transaction that may still have a prepared part, or an intent in a row log.
     pub committed: BTreeSet<(Incarnation, u64)>,
 }
 

@@ -2,7 +2,7 @@
 //! each other's rows and did not see each other, one is refused; nothing that
 //! was accepted is lost before all have it.
 
-use super::{Decided, Outcome};
+use super::{Decided, FailoverOutcome, Outcome};
 use crate::ddl_log::{DdlCommand, DdlEntry, DdlPosition, EntryKind, TokenHolder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -150,6 +150,28 @@ fn who_has_heard_no_answer_is_told_the_same_again_after_many_other_keys() {
 }
 
 #[test]
+fn the_outcome_of_a_failover_settles_the_intents_of_its_node() {
+    let (mut logs, mut metadata, node) = (logs(), metadata(3), NodeId(1));
+    let intent = |xid| entry(xid, RowEntryKind::Intent, footprint(0, &[xid]));
+    assert_eq!([1, 2].map(|xid| append_as(&mut logs, intent(xid))), [Ok(1), Ok(2)]);
+    let (incarnation, committed) = (Incarnation(1), [(Incarnation(1), 1)].into());
+    let outcome = FailoverOutcome { target: NodeId(2), incarnation, committed };
+    metadata.failover_outcomes.insert(node, outcome);
+    logs.follow(&metadata);
+
+    let settled = |at| logs.get(LOG).unwrap().entry(RowLogPosition(at)).unwrap().settled;
+    assert_eq!([1, 2].map(settled), [Settled::Committed, Settled::Aborted]);
+    let late = logs.apply(RowLogCommand::Append(intent(3)), &metadata);
+    assert_eq!(late, Err(RowLogRefusal::FailedOver { node }));
+    // A note from an earlier failover does not count.
+    for (noted, left) in [(1, Some((node, RowLogPosition(2)))), (2, None)] {
+        let note = RowLogCommand::NoteRebuilt { node, log: LOG, overruled: RowLogPosition(noted) };
+        assert_eq!(logs.apply(note, &metadata), Ok(None));
+        assert_eq!(logs.get(LOG).unwrap().overruled().next(), left);
+    }
+}
+
+#[test]
 fn an_intent_stands_in_the_way_until_its_node_has_said_how_it_ended() {
     let mut logs = logs();
     let metadata = metadata(3);
@@ -164,7 +186,7 @@ fn an_intent_stands_in_the_way_until_its_node_has_said_how_it_ended() {
     };
     let foreign = logs.apply(settle(2, true), &metadata);
     assert_eq!(foreign, Err(RowLogRefusal::NotYours { node: NodeId(2) }));
-    assert_eq!(logs.pending_of(NodeId(1)).count(), 1);
+    assert_eq!(logs.pending().count(), 1);
     assert_eq!(logs.apply(settle(1, false), &metadata), Ok(None));
     assert_eq!(logs.apply(settle(1, false), &metadata), Ok(None));
     let turned = logs.apply(settle(1, true), &metadata);

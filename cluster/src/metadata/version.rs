@@ -11,6 +11,7 @@ use super::{Metadata, MetadataCommand, ReplicaCommand, StandbyCommand};
 use crate::NodeId;
 use crate::ddl_log::DdlCommand;
 use crate::jobs::{JobCommand, JobKind};
+use crate::row_log::RowLogCommand;
 
 /// What a library can read of the log, one more with each release that adds kinds of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -57,6 +58,7 @@ impl MetadataCommand {
     /// release.
     pub fn since(&self) -> LogVersion {
         match self {
+            MetadataCommand::RowLog(RowLogCommand::NoteRebuilt { .. }) => LogVersion(3),
             MetadataCommand::CreateCluster { .. }
             | MetadataCommand::AddNode { .. }
             | MetadataCommand::ActivateNode { .. }

@@ -87,9 +87,13 @@ pub async fn record_outcome<S: Server>(
             server.log(&format!("could not look at node {}: {}", participant.id, error.message()));
         }
     }
-    // Transactions that are prepared nowhere are left out to keep the log entry small.
+    let intents = server.pending_intents(failed).await?;
+    // Transactions of which nothing is open are left out to keep the log entry small.
     let is_member = |node| member(&members, node).is_some();
-    decided.retain(|it| !listing.settles(it.transaction, &it.participants, is_member));
+    decided.retain(|it| {
+        intents.contains(&it.transaction)
+            || !listing.settles(it.transaction, &it.participants, is_member)
+    });
     let committed = decided.iter().map(|it| (it.transaction.incarnation, it.transaction.xid));
     let outcome =
         FailoverOutcome { target: server.id(), incarnation, committed: committed.collect() };

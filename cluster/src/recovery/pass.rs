@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::outcome::decide_own;
 use super::server::{Failure, Peer, Prepared, Server, member, survey};
-use crate::txn::{CoordinatorRecord, Gid, Leftovers, Listing, Verdict};
+use crate::txn::{CoordinatorRecord, Gid, Leftovers, Listing, TransactionName, Verdict};
 
 /// What a pass did.
 #[derive(Debug)]
@@ -58,7 +58,8 @@ pub async fn recover<S: Server>(server: &mut S) -> Result<Tally, S::Error> {
     pass.finish_orphans().await?;
     let is_member = |node| member(&all, node).is_some();
     decided.retain(|it| pass.listing.settles(it.transaction, &it.participants, is_member));
-    let settled: Vec<_> = decided.iter().map(|decision| decision.transaction).collect();
+    let mut settled: Vec<_> = decided.iter().map(|decision| decision.transaction).collect();
+    pass.keep_for_intents(&mut settled).await;
     pass.server.delete_decisions(&settled).await?;
     Ok(pass.tally)
 }
@@ -80,6 +81,21 @@ impl<S: Server> Pass<'_, S> {
         let (Prepared { gid, node, .. }, reason) = (part, error.message());
         let error = format!("could not finish transaction \"{gid}\" on node {node}: {reason}");
         self.tally.errors.push(error);
+    }
+
+    /// Leaves out of `settled` the decisions by which a failover of this node would settle an intent in a row log.
+    async fn keep_for_intents(&mut self, settled: &mut Vec<TransactionName>) {
+        let me = self.server.id();
+        if settled.iter().all(|it| it.coordinator != me) {
+            return;
+        }
+        match self.server.pending_intents(me).await {
+            Ok(intents) => settled.retain(|it| !intents.contains(it)),
+            Err(error) => {
+                settled.retain(|it| it.coordinator != me);
+                self.tally.errors.push(format!("could not look at logs: {}", error.message()));
+            }
+        }
     }
 
     async fn list(&mut self) {

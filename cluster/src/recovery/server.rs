@@ -90,6 +90,8 @@ pub trait Server: Log {
     async fn is_prepared(&mut self, of: TransactionName) -> Result<bool, Self::Error>;
     /// Whether a transaction has written a decision row that is not visible yet.
     async fn is_deciding(&mut self) -> Result<bool, Self::Error>;
+    /// A node's transactions whose intents in row logs are not settled, as a majority knows now.
+    async fn pending_intents(&mut self, of: NodeId) -> Result<Vec<TransactionName>, Self::Error>;
     /// What the metadata log has decided about a schema change.
     async fn fate(&mut self, token: TokenId) -> Result<Option<Fate>, Self::Error>;
 

@@ -63,6 +63,15 @@ pub enum RowLogCommand {
         /// The error; `None` once the member applies the log again.
         message: Option<String>,
     },
+    /// A member has rebuilt its copies of a log's tables, after its failover has aborted intents that it may have committed.
+    NoteRebuilt {
+        /// The reporting member.
+        node: NodeId,
+        /// The row log.
+        log: RowLogId,
+        /// The last of those intents.
+        overruled: RowLogPosition,
+    },
     /// A schema change is about to change a table: nothing about it is accepted until that is over, and afterwards only
     /// what was done to the table as it is then. Answers [`RowLogAnswer::Fenced`].
     Fence {
@@ -158,6 +167,12 @@ pub enum RowLogRefusal {
     #[error("node {node} does not decide about this entry")]
     NotYours {
         /// The node that tried.
+        node: NodeId,
+    },
+    /// The outcome of the node's transactions is recorded, so it can commit no further one until it has returned.
+    #[error("node {node} has failed over")]
+    FailedOver {
+        /// The transaction's coordinator.
         node: NodeId,
     },
     /// The intent was already settled with the opposite outcome.

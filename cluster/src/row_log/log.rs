@@ -51,6 +51,9 @@ pub struct RowLog {
     applied: BTreeMap<NodeId, RowLogPosition>,
     #[serde(rename = "troubles")]
     errors: BTreeMap<NodeId, String>,
+    /// The last intent of each member that its failover has aborted, until the member has rebuilt its copies.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    overruled: BTreeMap<NodeId, RowLogPosition>,
 }
 
 impl RowLog {
@@ -70,6 +73,7 @@ impl RowLog {
             fences: BTreeMap::new(),
             applied: BTreeMap::new(),
             errors: BTreeMap::new(),
+            overruled: BTreeMap::new(),
         }
     }
 
@@ -77,7 +81,8 @@ impl RowLog {
     pub(super) fn advance_past(&mut self, position: RowLogPosition) {
         let name = std::mem::take(&mut self.name);
         let (tail, truncated, forgotten) = (position, position, position);
-        *self = RowLog { tail, truncated, forgotten, ..RowLog::new(name) };
+        let overruled = std::mem::take(&mut self.overruled);
+        *self = RowLog { tail, truncated, forgotten, overruled, ..RowLog::new(name) };
     }
 
     /// The name that the user gave the log.
@@ -93,6 +98,22 @@ impl RowLog {
     /// Entries up to here are gone: a node that has not applied them needs a copy.
     pub fn truncated(&self) -> RowLogPosition {
         self.truncated
+    }
+
+    /// The members whose copies may have rows of aborted intents, each with the last of these.
+    pub fn overruled(&self) -> impl Iterator<Item = (NodeId, RowLogPosition)> {
+        self.overruled.iter().map(|(node, position)| (*node, *position))
+    }
+
+    /// Records that a member may have committed an intent that is aborted.
+    pub(super) fn record_overruled(&mut self, node: NodeId, position: RowLogPosition) {
+        let last = self.overruled.entry(node).or_default();
+        *last = position.max(*last);
+    }
+
+    /// Records that a member's copies have no rows of the aborted intents up to `overruled`.
+    pub(super) fn record_rebuilt(&mut self, node: NodeId, overruled: RowLogPosition) {
+        self.overruled.retain(|of, last| *of != node || *last > overruled);
     }
 
     /// The last entry that a member has applied.
@@ -306,6 +327,7 @@ impl RowLog {
     pub(super) fn follow(&mut self, members: &[NodeId], limits: &LogLimits) {
         self.applied.retain(|node, _| members.contains(node));
         self.errors.retain(|node, _| members.contains(node));
+        self.overruled.retain(|node, _| members.contains(node));
         let Some(slowest) = members.iter().map(|node| self.applied(*node)).min() else { return };
         while self.truncated < slowest
             && (self.entries.len() > limits.spare_entries || self.bytes > limits.spare_bytes)

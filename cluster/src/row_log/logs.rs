@@ -25,6 +25,8 @@ pub trait ClusterState {
     fn is_member(&self, node: NodeId) -> bool;
     /// The members that have the tables, and so apply the row logs.
     fn nodes_with_schema(&self) -> Vec<NodeId>;
+    /// Whether a transaction is committed by the failover of its coordinator; `None` if that has not failed over.
+    fn decided_by_failover(&self, transaction: TransactionName) -> Option<bool>;
 }
 
 /// [`LogLimits::row_logs`], for shared memory, which has a place for each.
@@ -57,10 +59,9 @@ impl RowLogs {
         self.all().find(|(_, log)| log.name() == name)
     }
 
-    /// Intents of a node that are not settled.
-    pub fn pending_of(&self, node: NodeId) -> impl Iterator<Item = TransactionName> {
-        let theirs = self.pending.iter().filter(move |(whose, _)| whose.coordinator == node);
-        theirs.map(|(transaction, _)| *transaction)
+    /// The transactions whose intents are not settled.
+    pub fn pending(&self) -> impl Iterator<Item = TransactionName> {
+        self.pending.iter().map(|(transaction, _)| *transaction)
     }
 
     /// Applies a command; a refusal leaves everything as it was. `metadata` is
@@ -80,6 +81,11 @@ impl RowLogs {
             RowLogCommand::Bring { transaction, log, number, changes } => {
                 self.pieces.add(transaction, log, number, changes, limits)?;
                 Ok(None)
+            }
+            RowLogCommand::Append(RowEntry { transaction, kind: RowEntryKind::Intent, .. })
+                if metadata.decided_by_failover(transaction).is_some() =>
+            {
+                Err(RowLogRefusal::FailedOver { node: transaction.coordinator })
             }
             RowLogCommand::Append(entry) => self.append(entry, limits).map(Some),
             RowLogCommand::Settle { transaction, by, is_committed } => {
@@ -101,6 +107,11 @@ impl RowLogs {
                 known.record_error(node, message);
                 Ok(None)
             }
+            RowLogCommand::NoteRebuilt { node, log, overruled } => {
+                let known = self.logs.get_mut(&log).ok_or(RowLogRefusal::UnknownLog { log })?;
+                known.record_rebuilt(node, overruled);
+                Ok(None)
+            }
             RowLogCommand::Fence { log, table, token } => {
                 if !is_current(metadata.ddl(), token) {
                     return Err(RowLogRefusal::TokenRevoked);
@@ -114,12 +125,30 @@ impl RowLogs {
 
     /// Follows changes of the membership and the schema; to be called after each command that is about something else.
     pub fn follow(&mut self, metadata: &impl ClusterState) {
+        self.follow_failovers(metadata);
         let members = metadata.nodes_with_schema();
         for log in self.logs.values_mut() {
             // Now, while the DDL log still knows the outcomes.
             log.settle_fences(metadata.ddl());
             log.follow(&members, metadata.limits());
         }
+    }
+
+    /// Settles the intents of nodes that have failed over, like the other parts of their transactions.
+    fn follow_failovers(&mut self, metadata: &impl ClusterState) {
+        self.pending.retain(|(transaction, positions)| {
+            let Some(is_committed) = metadata.decided_by_failover(*transaction) else {
+                return true;
+            };
+            for (log, position) in positions {
+                let Some(log) = self.logs.get_mut(log) else { continue };
+                log.settle(*position, is_committed);
+                if !is_committed {
+                    log.record_overruled(transaction.coordinator, *position);
+                }
+            }
+            false
+        });
     }
 
     /// Adds a log that a table uses and that is newer than this copy of the metadata log. Its name is lost.

@@ -133,6 +133,11 @@ impl Server for Process {
         Ok(self.node().disk.tables.is_prepared(of))
     }
 
+    /// The simulated servers have no tables with a log.
+    async fn pending_intents(&mut self, _: NodeId) -> Result<Vec<TransactionName>, Error> {
+        Ok(Vec::new())
+    }
+
     async fn is_deciding(&mut self) -> Result<bool, Error> {
         self.step().await;
         Ok(self.node().memory.backends.values().any(|backend| backend.decides.is_some()))

@@ -7,13 +7,15 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::LogIndex;
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, Refusal};
+use cluster::txn::TransactionName;
+use cluster::{LogIndex, NodeId};
 use pg::Report;
 use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use raft::{
-    FrameReader, RaftError, Request, Response, decode_response, encode_request, socket_path,
+    FrameReader, RaftError, Request, Response, RowLogsView, decode_response, encode_request,
+    socket_path,
 };
 
 use super::identity;
@@ -63,8 +65,7 @@ fn exchange(event: WaitEvent, request: &Request) -> Result<Result<Response, Raft
     for _ in 0..REPETITIONS {
         match exchange_once(event, request)? {
             Ok(Response::Proposed { index, outcome: Outcome::Refused(refusal) }) => {
-                wait_until_applied(index)?;
-                let outcome = match command.is_refused_as_done(&refusal, &local_metadata()?) {
+                let outcome = match command.is_refused_as_done(&refusal, &confirmed_metadata()?) {
                     true => Outcome::Applied,
                     false => Outcome::Refused(refusal),
                 };
@@ -355,4 +356,18 @@ pub fn confirmed_metadata() -> Result<Metadata, Report> {
 /// The metadata as far as this node has applied the log.
 pub fn local_metadata() -> Result<Metadata, Report> {
     Ok(ask_log(LogIndex(0), Duration::ZERO)?.1)
+}
+
+/// The state of all row logs as far as this node has applied the log.
+pub fn local_row_logs() -> Result<RowLogsView, Report> {
+    match ask(&Request::RowLogs)? {
+        Response::RowLogs(view) => Ok(view),
+        _ => Err(unexpected_answer()),
+    }
+}
+
+/// A node's transactions whose intents in row logs were not settled when the call began. Needs a majority.
+pub fn pending_intents(of: NodeId) -> Result<Vec<TransactionName>, Report> {
+    ask(&Request::Confirm)?;
+    Ok(local_row_logs()?.pending.into_iter().filter(|it| it.coordinator == of).collect())
 }

@@ -2,6 +2,7 @@
 
 use cluster::NodeId;
 use cluster::row_log::{RowLogId, RowLogPosition, RowLogs};
+use cluster::txn::TransactionName;
 use serde::{Deserialize, Serialize};
 
 /// All row logs, by id.
@@ -9,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct RowLogsView {
     /// One view for each log.
     pub logs: Vec<RowLogView>,
+    /// The transactions whose intents are not settled.
+    pub pending: Vec<TransactionName>,
 }
 
 /// One row log.
@@ -27,11 +30,14 @@ pub struct RowLogView {
     /// Why members cannot apply the log.
     #[serde(rename = "troubles")]
     pub errors: Vec<(NodeId, String)>,
+    /// The members whose copies may have rows of aborted intents, each with the last of these.
+    pub overruled: Vec<(NodeId, RowLogPosition)>,
 }
 
 impl RowLogsView {
     /// The view of all row logs, without their entries.
     pub(crate) fn of(logs: &RowLogs) -> Self {
+        let pending = logs.pending().collect();
         let logs = logs.all().map(|(id, log)| RowLogView {
             id,
             name: log.name().to_owned(),
@@ -39,12 +45,20 @@ impl RowLogsView {
             truncated: log.truncated(),
             applied: log.all_applied().collect(),
             errors: log.errors().map(|(node, why)| (node, why.to_owned())).collect(),
+            overruled: log.overruled().collect(),
         });
-        RowLogsView { logs: logs.collect() }
+        RowLogsView { logs: logs.collect(), pending }
     }
 
     /// The log of that name.
     pub fn named(&self, name: &str) -> Option<&RowLogView> {
         self.logs.iter().find(|log| log.name == name)
+    }
+}
+
+impl RowLogView {
+    /// The last aborted intent whose rows a member's copies may have.
+    pub fn overruled_of(&self, node: NodeId) -> Option<RowLogPosition> {
+        self.overruled.iter().find(|(of, _)| *of == node).map(|(_, position)| *position)
     }
 }

@@ -6,6 +6,7 @@ use cluster::NodeId;
 use cluster::ddl_log::DdlCommand;
 use cluster::jobs::{JobId, JobKind};
 use cluster::metadata::{Metadata, MetadataCommand, Outcome, Refusal, RemovalObstacle};
+use cluster::row_log::RowLogCommand;
 use pg::rows::Required;
 use pg::session::current_user;
 use pg::wait::WaitEvent;
@@ -109,6 +110,13 @@ impl RemoveNode {
         for other in registry()?.members().iter().filter(|it| it.is_active || it.is_down) {
             if !metadata.is_given_up(other.id) {
                 is_committed |= has_committed(other, token, NODE_REMOVAL_QUERY_TIMEOUT)?;
+            }
+        }
+        if !is_committed {
+            // Its failover must not commit rows of a table with a log in a shape that never comes.
+            for transaction in log_client::pending_intents(node)? {
+                let abort = RowLogCommand::Settle { transaction, by: node, is_committed };
+                propose(MetadataCommand::RowLog(abort))?;
             }
         }
         propose(MetadataCommand::Ddl(DdlCommand::Settle { token, by: node, is_committed }))

@@ -10,7 +10,7 @@ use cluster::txn::TransactionName;
 use pg::locks::wait_for_transaction;
 use pg::relation::owner_of;
 use pg::transaction::{catching_errors, check_deferred, defer_constraints, in_transaction};
-use pg::{Report, clock, session, transaction, wal};
+use pg::{Report, clock, session, transaction};
 use pgrx::prelude::*;
 use raft::{Request, Response};
 
@@ -112,6 +112,9 @@ impl Applier {
             Ok(if is_installed() { registry()?.member(me).cloned() } else { None })
         })?;
         let Some(own) = own else { return Ok(false) };
+        if own.is_down {
+            catching_errors(|| copy::undo_overruled(self.log, &own))?;
+        }
         let after = self.seen;
         let is_settled = after >= progress::position(self.log);
         let limit_ms = if is_settled { ENTRY_WAIT_MS } else { OUTCOME_WAIT_MS };
@@ -124,7 +127,7 @@ impl Applier {
         // Truncated entries are settled.
         self.seen = self.seen.max(truncated.min(progress::position(self.log)));
         if truncated > progress::position(self.log) {
-            catching_errors(|| copy::fetch(self.log, &own))?;
+            catching_errors(|| copy::fetch(self.log, &own, truncated))?;
         } else {
             self.process_entries(entries, &own)?;
         }
@@ -252,7 +255,7 @@ impl Applier {
         if !is_due {
             return Ok(());
         }
-        flush_wal();
+        position::flush();
         let positions = vec![(self.log, at)];
         propose(RowLogCommand::NoteApplied { node: me, positions })?;
         self.reported = Some((at, Instant::now()));
@@ -275,20 +278,6 @@ impl Applier {
             self.last_error = message;
         }
     }
-}
-
-/// Flushes all WAL that has been written, and with it all commits up to now.
-#[allow(unsafe_code)]
-fn flush_wal() {
-    // SAFETY: a guarded call, and a variable that is set before any process starts.
-    let (next, segment) = unsafe { (pg_sys::GetXLogInsertRecPtr(), pg_sys::wal_segment_size) };
-    // On an empty page the next record begins behind the header, which is past the end of the WAL.
-    let header = match next % u64::from(segment.unsigned_abs()) < u64::from(pg_sys::XLOG_BLCKSZ) {
-        true => size_of::<pg_sys::XLogLongPageHeaderData>() as u64,
-        false => size_of::<pg_sys::XLogPageHeaderData>() as u64,
-    };
-    let is_page_empty = next % u64::from(pg_sys::XLOG_BLCKSZ) == header;
-    wal::flush(if is_page_empty { next - header } else { next });
 }
 
 /// Why an entry has to wait for a change of the schema, if it has to.

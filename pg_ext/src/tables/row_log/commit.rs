@@ -26,12 +26,14 @@ use raft::{RaftError, Request, Response};
 
 use super::refusal::{no_majority, refused, unexpected};
 use super::{buffer, position, progress};
+use crate::catalog::registry;
 use crate::node::backend_slot::my_backend_slot;
 use crate::node::identity::my_identity;
 use crate::node::incarnation::current_incarnation;
 use crate::node::log_client;
 use crate::schema_change::other_than_logs;
 use crate::timeouts::{ROW_LOG_APPEND_RETRY_INTERVAL, ROW_LOG_COMMIT_TIMEOUT};
+use crate::txn::recovery;
 use crate::txn::sync_commit::wait;
 
 /// The entry that this transaction has proposed.
@@ -112,6 +114,7 @@ fn publish_outcome(proposal: &Proposal, is_committed: bool) {
         }
     }
     if proposal.kind == RowEntryKind::Intent && !(is_committed && wait::is_commit_unconfirmed()) {
+        pg::failpoint::reach("row-intent-ended");
         let (transaction, by) = (proposal.transaction, proposal.transaction.coordinator);
         let settle = RowLogCommand::Settle { transaction, by, is_committed };
         log_client::send_without_waiting(&Request::Propose(MetadataCommand::RowLog(settle)));
@@ -132,6 +135,10 @@ fn decide() -> Result<(), Report> {
         // SAFETY: a transaction is open, and has written rows.
         xid: unsafe { pg_sys::GetTopFullTransactionId() }.value,
     };
+    // A node that is alone has no failover, and no recovery that would delete the row.
+    if is_mixed && registry()?.members().iter().filter(|it| !it.is_witness).count() > 1 {
+        recovery::record_intent(transaction)?;
+    }
     let mut entry = RowEntry { transaction, kind, parts: buffer::parts() };
     if entry.size() > PIECE_BYTES {
         // Nothing is decided yet, so an error or a cancel simply aborts the transaction.

@@ -1,33 +1,67 @@
 //! Rebuilds the tables of a log from another node's rows, as of one position, when the entries that this node needs
-//! have been truncated.
+//! have been truncated, or when its failover has aborted an intent that it may have committed.
 
 use std::collections::BTreeSet;
 
-use cluster::row_log::{RowLogId, RowLogPosition};
+use cluster::NodeId;
+use cluster::metadata::MetadataCommand;
+use cluster::row_log::{RowLogCommand, RowLogId, RowLogPosition};
 use pg::Report;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
+use raft::Request;
 
-use super::{position, progress, sql};
+use super::{position, progress};
 use crate::catalog::Member;
+use crate::node::identity::my_identity;
+use crate::node::log_client;
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
 use crate::tables::replicated::{OwnedCopy, act_as, bring_up_to_date, copies_and_sources};
 use crate::timeouts::ROW_LOG_COPY_TIMEOUT;
 use crate::transfer::HAS_NEW_FILE;
+use crate::txn::recovery;
 
-/// Whether this node has missed entries that are gone.
+/// Whether this node cannot apply the log to its copies as they are.
 pub fn is_due(log: RowLogId) -> Result<bool, Report> {
-    let state = sql::local_view()?.logs.into_iter().find(|it| it.id == log);
-    Ok(state.is_some_and(|it| it.truncated > progress::position(log)))
+    let state = log_client::local_row_logs()?.logs.into_iter().find(|it| it.id == log);
+    let me = my_identity()?.node_id;
+    Ok(state
+        .is_some_and(|it| it.truncated > progress::position(log) || it.overruled_of(me).is_some()))
 }
 
-/// Makes this node's copies equal to another's, and its position with them.
-pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
+/// Whether copies of this node may have rows that its failover has aborted.
+pub fn has_overruled_rows(me: NodeId) -> Result<bool, Report> {
+    Ok(log_client::local_row_logs()?.logs.iter().any(|it| it.overruled_of(me).is_some()))
+}
+
+/// Rebuilds the copies if they may have rows that this node's failover has aborted. The node is down until then.
+pub fn undo_overruled(log: RowLogId, own: &Member) -> Result<(), Report> {
+    let state = log_client::local_row_logs()?.logs.into_iter().find(|it| it.id == log);
+    let Some(overruled) = state.and_then(|it| it.overruled_of(own.id)) else { return Ok(()) };
+    // A server that was frozen may still be committing such a transaction.
+    if in_transaction(recovery::is_deciding)? {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE,
+            "the log waits for the last transactions of this node to end",
+        )
+        .hint("This is tried again."));
+    }
+    fetch(log, own, overruled.max(progress::position(log)))?;
+    // The commit of the copy has not waited for the disk.
+    position::flush();
+    let rebuilt = RowLogCommand::NoteRebuilt { node: own.id, log, overruled };
+    log_client::propose(MetadataCommand::RowLog(rebuilt))?;
+    // Otherwise the next pass could still find the note, and copy again.
+    log_client::ask(&Request::Confirm).map(drop)
+}
+
+/// Makes this node's copies equal to those of another that has reached `least`, and its position with them.
+pub fn fetch(log: RowLogId, own: &Member, least: RowLogPosition) -> Result<RowLogPosition, Report> {
     let (tables, others) = in_transaction(|| copies_and_sources(Some(log), own))?;
     let mut last = None;
     for member in &others {
-        match fetch_from(log, member, &tables) {
+        match fetch_from(log, member, &tables, least) {
             Ok(Some(position)) => return Ok(position),
             Ok(None) => {}
             Err(report) => last = Some(report),
@@ -42,16 +76,17 @@ pub fn fetch(log: RowLogId, own: &Member) -> Result<RowLogPosition, Report> {
     }))
 }
 
-/// Copies the tables from one node. Returns `None` if that node is not ahead of this one.
+/// Copies the tables from one node. Returns `None` if that node has not reached `least`.
 fn fetch_from(
     log: RowLogId,
     member: &Member,
     tables: &[OwnedCopy],
+    least: RowLogPosition,
 ) -> Result<Option<RowLogPosition>, Report> {
     let mut session = AutonomousConnection::to_member(member, ROW_LOG_COPY_TIMEOUT)?;
     session.ask("BEGIN ISOLATION LEVEL REPEATABLE READ")?;
     let there = RowLogPosition(session.call("local_log_position", &[&i64::from(log.0)])?.one()?);
-    if there <= progress::position(log) {
+    if there < least {
         return Ok(None);
     }
     check_tables(&mut session, log, tables)?;
@@ -63,7 +98,10 @@ fn fetch_from(
         }
         // Only now are all tables locked there against TRUNCATE.
         check_tables(&mut session, log, tables)?;
-        position::record(log, there)
+        match position::applied(log)? < Some(there) {
+            true => position::record(log, there),
+            false => Ok(()),
+        }
     })?;
     progress::advance(log, there);
     session.ask("COMMIT")?;

@@ -10,9 +10,10 @@ use pg::transaction::{catching_errors, in_transaction};
 use pg::{Report, clock};
 use pgrx::prelude::*;
 
-use super::{applier, progress, sql};
+use super::{applier, progress};
 use crate::catalog;
 use crate::node::identity::{my_identity, my_identity_if_any};
+use crate::node::log_client;
 use crate::node::worker::{LastError, Workers, end_all, end_orphans};
 use crate::timeouts::{
     ROW_LOG_BLOCKER_CHECK_INTERVAL, ROW_LOG_IDLE_BLOCKER_TIMEOUT, ROW_LOG_LAUNCH_INTERVAL,
@@ -61,7 +62,7 @@ impl Launcher {
         if !is_ready || my_identity_if_any()?.is_none() {
             return Ok(());
         }
-        let view = catching_errors(sql::local_view)?;
+        let view = catching_errors(log_client::local_row_logs)?;
         self.workers.reap();
         let logs: Vec<_> = view.logs.iter().map(|log| log.id).collect();
         progress::retain_slots(&logs);

@@ -23,6 +23,7 @@ mod sql;
 pub use buffer::record_creation;
 pub use capture::{after, before};
 pub use commit::{at_subtransaction, at_transaction};
+pub use copy::has_overruled_rows;
 pub use fence::{
     before_addition, before_change, before_commit, before_drop, before_reference, fence,
     is_ready_for_change, quiesce, wait_for_fence,

@@ -1,8 +1,8 @@
 //! How far this node has applied a log, in its database.
 
 use cluster::row_log::{RowLogId, RowLogPosition};
-use pg::Report;
 use pg::rows::{parse_all, parse_first};
+use pg::{Report, wal};
 use pgrx::prelude::*;
 
 use crate::catalog::{ActingAs, catalog, queries};
@@ -66,4 +66,18 @@ pub fn clear(log: RowLogId, last: RowLogPosition) -> Result<(), Report> {
          WHERE log_id = $1 AND position < $2",
         &[(log.0 as i32).into(), (last.0 as i64).into()],
     )
+}
+
+/// Flushes all WAL that has been written, and with it all positions that are committed.
+#[allow(unsafe_code)]
+pub fn flush() {
+    // SAFETY: a guarded call, and a variable that is set before any process starts.
+    let (next, segment) = unsafe { (pg_sys::GetXLogInsertRecPtr(), pg_sys::wal_segment_size) };
+    // On an empty page the next record begins behind the header, which is past the end of the WAL.
+    let header = match next % u64::from(segment.unsigned_abs()) < u64::from(pg_sys::XLOG_BLCKSZ) {
+        true => size_of::<pg_sys::XLogLongPageHeaderData>() as u64,
+        false => size_of::<pg_sys::XLogPageHeaderData>() as u64,
+    };
+    let is_page_empty = next % u64::from(pg_sys::XLOG_BLCKSZ) == header;
+    wal::flush(if is_page_empty { next - header } else { next });
 }

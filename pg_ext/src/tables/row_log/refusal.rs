@@ -51,6 +51,7 @@ pub fn refused(refusal: RowLogRefusal) -> Report {
                 .detail(format!("A cluster has {MAX_ROW_LOGS} logs at most."))
         }
         RowLogRefusal::PiecesLost
+        | RowLogRefusal::FailedOver { .. }
         | RowLogRefusal::NotYours { .. }
         | RowLogRefusal::SettledOtherwise
         | RowLogRefusal::TokenRevoked => Report::new(

@@ -20,15 +20,7 @@ use crate::schema_change;
 fn confirmed_view() -> Result<RowLogsView, Report> {
     let confirmed = log_client::try_ask(&Request::Confirm)?;
     confirmed.map_err(|error| no_majority(error, "look at logs"))?;
-    local_view()
-}
-
-/// The state of all logs as far as this node knows.
-pub fn local_view() -> Result<RowLogsView, Report> {
-    match log_client::ask(&Request::RowLogs)? {
-        Response::RowLogs(view) => Ok(view),
-        other => Err(unexpected(other)),
-    }
+    log_client::local_row_logs()
 }
 
 /// The id of a log that exists.
@@ -36,7 +28,7 @@ pub fn id_of(name: &str) -> Result<RowLogId, Report> {
     let find = |view: RowLogsView| {
         view.named(name).map(|log| log.id).filter(|id| !buffer::removals().contains(id))
     };
-    if let Some(id) = find(local_view()?) {
+    if let Some(id) = find(log_client::local_row_logs()?) {
         return Ok(id);
     }
     find(confirmed_view()?).ok_or_else(|| {
@@ -62,7 +54,7 @@ fn add(name: &str) -> Result<(), Report> {
         )
         .hint("Choose a name of that length."));
     }
-    if local_view()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
+    if log_client::local_row_logs()?.named(name).is_some_and(|log| buffer::cancel_removal(log.id)) {
         return Ok(());
     }
     // A repeated proposal takes an existing log for its own, so only a free name is proposed.
@@ -135,7 +127,7 @@ fn states() -> Result<pgrx::JsonB, Report> {
         return Ok(pgrx::JsonB(serde_json::json!([])));
     }
     let me = identity::my_identity()?.node_id;
-    let logs = local_view()?.logs.into_iter().map(|log| {
+    let logs = log_client::local_row_logs()?.logs.into_iter().map(|log| {
         let mut applied: std::collections::BTreeMap<String, u64> =
             log.applied.iter().map(|(node, at)| (node.to_string(), at.0)).collect();
         // Nodes report their positions periodically, but this node's own is known exactly.

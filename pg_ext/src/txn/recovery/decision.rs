@@ -8,6 +8,7 @@ use cluster::sharding::REPLICA_SCHEMA;
 use cluster::txn::{Gid, Incarnation, TransactionName};
 use pg::json::read_answer;
 use pg::rows::parse_all;
+use pg::txn_local::{InTransaction, TxnLocal};
 use pg::{Report, query, syscache, transaction};
 use pgrx::prelude::*;
 
@@ -17,12 +18,27 @@ use crate::txn::sync_commit::wait;
 /// How long a promise waits for a PREPARE that is under way.
 const PROMISE_LOCK_TIMEOUT: &str = "1s";
 
+thread_local! {
+    /// Whether the running transaction has written a decision row.
+    static HAS_DECISION: TxnLocal<bool> = const { TxnLocal::unset() };
+}
+
+/// Records that the commit of the running transaction decides its intent in a row log, unless it has a decision row for
+/// its participants. A failover settles the intent by this row.
+pub fn record_intent(transaction: TransactionName) -> Result<(), Report> {
+    match HAS_DECISION.with_current(|it| *it) {
+        true => Ok(()),
+        false => record_commit(transaction, &[]),
+    }
+}
+
 /// Records that the commit of the running transaction decides a distributed one. The coordinator does so at PRE_COMMIT,
 /// before the first PREPARE is sent. The row goes directly into the heap and its index, which needs no snapshot and no
 /// privilege.
 #[allow(unsafe_code)]
 pub fn record_commit(transaction: TransactionName, participants: &[NodeId]) -> Result<(), Report> {
     let table = catalog(c"commit_decision")?;
+    HAS_DECISION.with_current(|it| *it = true);
     // SAFETY: the table exists with the extension and has exactly these six
     // columns; the tuple and the array live in the current memory context.
     unsafe {

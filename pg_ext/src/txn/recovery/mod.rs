@@ -18,7 +18,7 @@ mod unblocker;
 
 use crate::node::{incarnation, outages};
 
-pub use decision::{record_commit, record_part};
+pub use decision::{is_being_written as is_deciding, record_commit, record_intent, record_part};
 pub use local::prepared_here;
 pub use lockers::{hold_off_promotion, wait_for_lockers};
 pub use protocols::{decided_elsewhere, prepare_return, record_outcome};

@@ -122,6 +122,14 @@ impl Server for ThisServer<'_> {
         decision::is_being_written()
     }
 
+    async fn pending_intents(&mut self, of: NodeId) -> Result<Vec<TransactionName>, Report> {
+        // A node knows every log that it has written.
+        if of == self.id && log_client::local_row_logs()?.logs.is_empty() {
+            return Ok(Vec::new());
+        }
+        log_client::pending_intents(of)
+    }
+
     async fn fate(&mut self, token: TokenId) -> Result<Option<Fate>, Report> {
         match log_client::ask(&Request::Fates(vec![token]))? {
             Response::Fates(fates) => Ok(fates.into_iter().next()),

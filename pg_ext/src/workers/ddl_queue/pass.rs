@@ -17,7 +17,7 @@ use crate::node::serving::{self, Serving};
 use crate::node::{log_client, worker};
 use crate::schema_change::applied;
 use crate::schema_change::token::unexpected;
-use crate::tables::{references, replicated, sequence};
+use crate::tables::{references, replicated, row_log, sequence};
 use crate::timeouts::{DDL_POSITION_REPORT_INTERVAL, FOLLOWER_FLUSH_TIMEOUT};
 use crate::txn::recovery;
 use crate::txn::sync_commit::wait::wait_for_followers;
@@ -80,6 +80,10 @@ impl Queue {
             && !log_client::local_metadata()?.is_failing_over(me)
         {
             let command = in_transaction(|| recovery::prepare_return(position))?;
+            // The workers of the logs are removing these rows.
+            if row_log::has_overruled_rows(me)? {
+                return Ok(true);
+            }
             shard_map::compare(&own)?;
             let returned = replicated::catch_up(&own, command);
             sequence::discard_all_blocks();

@@ -15,6 +15,7 @@ mod few_workers;
 mod incomplete_replicas;
 mod interrupted_jobs;
 mod leftovers;
+mod logged_commits;
 mod long_paths;
 pub mod lost_disk;
 mod lost_leader;

@@ -154,7 +154,7 @@ fn a_coordinator_that_returns_follows_the_outcome_of_its_failover() -> anyhow::R
 /// Node 3 fails over while a commit of `rows` waits for its replica. The backend stands still, as it does behind a
 /// stalled disk, until its node has learned of the failover and has stopped waiting for the replica. So does the node's
 /// `keeper` until it can read of the failover.
-fn resume_overruled_commit(
+pub fn resume_overruled_commit(
     cluster: &TestCluster,
     keeper: PausedProcess,
     rows: &[(&str, i64)],

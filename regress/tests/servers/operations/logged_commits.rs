@@ -1,0 +1,73 @@
+//! A node fails over while it commits a transaction that has written both a sharded table and a table with a log.
+
+use anyhow::ensure;
+use regress::{Failpoint, Session, TestCluster, keys_on_node};
+
+use super::promotion::{
+    T, cluster_of, ensure_changed, kill_during_commits, restart, resume_overruled_commit,
+    until_failed_over,
+};
+use crate::waiting::{pause_worker, until};
+
+/// A cluster with [`T`], and the table `logged` whose rows 1 to 3 have a `v` of 0.
+fn cluster_with_log() -> anyhow::Result<(TestCluster, Session)> {
+    let (cluster, one) = cluster_of(3)?;
+    cluster.superuser(1)?.run("SELECT shardman.add_log('l')")?;
+    one.run("CREATE TABLE logged (id int PRIMARY KEY, v int) WITH (replicated, log = 'l')")?;
+    one.run("INSERT INTO logged SELECT generate_series(1, 3), 0")?;
+    Ok((cluster, one))
+}
+
+#[test]
+fn a_log_follows_the_outcome_of_a_failover() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_with_log()?;
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    // The second transaction would wait for the first one's turn in the same log.
+    cluster.superuser(1)?.run("SELECT shardman.add_log('m')")?;
+    one.run("CREATE TABLE lost (id int PRIMARY KEY, v int) WITH (replicated, log = 'm')")?;
+    one.run("INSERT INTO lost VALUES (1, 0)")?;
+    let (received, lost) =
+        ([(T, own[0]), ("logged", 1)], [(T, own[1]), (T, other[0]), ("lost", 1)]);
+    kill_during_commits(&cluster, 3, &received, &lost)?;
+    until_failed_over(&one, 3)?;
+    ensure_changed(&one, T, &[own[0]])?;
+    ensure_changed(&one, "logged", &[1])?;
+    ensure_changed(&one, "lost", &[])?;
+
+    one.run("UPDATE logged SET v = 1 WHERE id = 2")?;
+    restart(&cluster, 3, &one)?;
+    let three = cluster.session(3)?;
+    ensure_changed(&three, "logged", &[1, 2])?;
+    ensure_changed(&three, "lost", &[])
+}
+
+#[test]
+fn a_frozen_node_undoes_its_commit_of_a_table_with_a_log() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_with_log()?;
+    let rows = [(T, keys_on_node(&cluster, T, 3)?[0]), ("logged", 1)];
+    resume_overruled_commit(&cluster, pause_worker(&cluster.superuser(3)?, "keeper")?, &rows)?;
+    until(&one, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    for node in 1..=3 {
+        ensure_changed(&cluster.session(node)?, "logged", &[])?;
+    }
+    ensure_changed(&one, T, &[])
+}
+
+#[test]
+fn a_decision_is_kept_until_the_log_knows_it() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_with_log()?;
+    let (key, victim) = (keys_on_node(&cluster, T, 3)?[0], cluster.superuser(3)?);
+    // The worker would tell the log, too.
+    let _worker = pause_worker(&victim, "log worker")?;
+    let (session, committed) = (cluster.session(3)?, Failpoint::arm(&cluster, "row-intent-ended")?);
+    let sql =
+        format!("UPDATE {T} SET v = 1 WHERE id = {key}; UPDATE logged SET v = 1 WHERE id = 1");
+    let commit = std::thread::spawn(move || session.run(&sql));
+    let _backend = committed.reached()?;
+    victim.run("SELECT shardman.recover_xacts()")?;
+    cluster.on_node("kill", 3)?;
+    ensure!(commit.join().expect("no panic").is_err(), "the commit was acknowledged");
+    until_failed_over(&one, 3)?;
+    ensure_changed(&one, T, &[key])?;
+    ensure_changed(&one, "logged", &[1])
+}
