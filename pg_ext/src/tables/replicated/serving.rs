@@ -45,9 +45,8 @@ pub fn is_anyone_down() -> Result<bool, Report> {
 /// Refuses to remove rows that sharded tables may reference on a node that is down, where that cannot be checked.
 pub fn check_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
     let registry = registry()?;
-    let Some(down) = registry.members().iter().find(|member| member.is_down) else {
-        return Ok(());
-    };
+    let mut down = registry.members().iter().filter(|member| member.is_down);
+    let Some(down) = down.find(|member| registry.has_partitions(member.id)) else { return Ok(()) };
     if !has_other_referrers(rel)? {
         return Ok(());
     }
@@ -60,5 +59,5 @@ pub fn check_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
         ),
     )
     .detail("Sharded tables reference the table, and their rows on that node cannot be looked at.")
-    .hint("Retry when the node is back."))
+    .hint("Retry when the node is back or has failed over."))
 }
