@@ -38,12 +38,12 @@ impl KeptPortal {
     }
 
     /// Whether a rollback undoes the whole attempt and nothing else. A procedure may have committed a part of its work.
+    /// The transaction has to be aborted after a result of false.
     pub fn is_alone_in_transaction(&self) -> bool {
-        // SAFETY: the function only reads this backend's table of portals.
-        let has_no_cursor = unsafe { pg_sys::ThereAreNoReadyPortals() };
         self.transaction == local_transaction_id()
             && transaction::nest_level() == 1
-            && has_no_cursor
+            // SAFETY: if the function finds a portal, it leaves its scan of them open, which the abort ends.
+            && unsafe { pg_sys::ThereAreNoReadyPortals() }
     }
 
     /// Replaces the transaction. `free_attempt` frees the memory of the failed attempt, including `memory`.

@@ -34,8 +34,7 @@ impl QueryRestart {
             let restart = QueryRestart { statement, kept, plans, columns: null_mut() };
             // The receiver of a write does not tell a client's named portal from a function's cursor.
             let may_be_clients = !restart.is_named() || !restart.runs_at_once();
-            (may_be_clients && !(*statement).already_executed && pg_sys::ThereAreNoReadyPortals())
-                .then_some(restart)
+            (may_be_clients && !(*statement).already_executed).then_some(restart)
         }
     }
 

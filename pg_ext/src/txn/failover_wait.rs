@@ -3,6 +3,7 @@
 //! A promotion needs the locks of the statements that wait for it. So only the first statement of a transaction can
 //! wait: rolling it back loses nothing. `pg::restart` does that, and `entry::hooks::repeat` has the loop.
 
+use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::time::{Duration, Instant};
 
@@ -23,8 +24,8 @@ use crate::txn::{advisory, old_snapshots};
 thread_local! {
     /// Whether a statement other than BEGIN has run in the transaction.
     static HAS_WORKED: TxnLocal<bool> = const { TxnLocal::unset() };
-    /// The error of a statement's start, with the address of that statement.
-    static POSTPONED: TxnLocal<Option<(usize, Error)>> = const { TxnLocal::unset() };
+    /// The errors of statements' starts, by the address of the statement. A client may bind several portals at once.
+    static POSTPONED: TxnLocal<BTreeMap<usize, Error>> = const { TxnLocal::unset() };
     /// The error that has left a statement's plan half initialized, with the address of that statement.
     static FAILED_START: TxnLocal<Option<(usize, *mut pg_sys::ErrorData)>> = const { TxnLocal::unset() };
 }
@@ -127,19 +128,18 @@ pub fn postpone(statement: *mut pg_sys::QueryDesc, error: Error) -> Result<(), E
     if Cause::of(fields.packed_sqlstate(), fields.message().as_bytes()).is_none() {
         return Err(error);
     }
-    POSTPONED.with_current(|postponed| *postponed = Some((statement.addr(), error)));
+    POSTPONED.with_current(|postponed| postponed.insert(statement.addr(), error));
     Ok(())
 }
 
 /// Whether an error is kept for this statement. Raises nothing.
 pub fn has_postponed(statement: *mut pg_sys::QueryDesc) -> bool {
-    POSTPONED.with_current(|it| it.as_ref().is_some_and(|(of, _)| *of == statement.addr()))
+    POSTPONED.with_current(|it| it.contains_key(&statement.addr()))
 }
 
 /// Returns the error that is kept for this statement, and forgets it.
 pub fn take_postponed(statement: *mut pg_sys::QueryDesc) -> Result<(), Error> {
-    let postponed = POSTPONED.with_current(|it| it.take_if(|(of, _)| *of == statement.addr()));
-    postponed.map_or(Ok(()), |(_, error)| Err(error))
+    POSTPONED.with_current(|it| it.remove(&statement.addr())).map_or(Ok(()), Err)
 }
 
 /// The waiting of one statement.

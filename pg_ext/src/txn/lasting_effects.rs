@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use crate::catalog::ActingAs;
 use crate::catalog::own_work::OwnWork;
 
-/// Volatile functions of PostgreSQL and of the extension that may be called again.
+/// PostgreSQL's volatile functions that may be called again.
 const REPEATABLE_FUNCTIONS: [&str; 16] = [
     "clock_timestamp",
     "gen_random_uuid",
@@ -33,6 +33,27 @@ const REPEATABLE_FUNCTIONS: [&str; 16] = [
     "timeofday",
     "uuidv4",
     "uuidv7",
+];
+
+/// The extension's volatile functions that it puts into users' statements, and whose work ends with the transaction.
+const OWN_REPEATABLE_FUNCTIONS: [&str; 17] = [
+    "arbitrate",
+    "before_update",
+    "begin_exchange",
+    "current_command",
+    "end_exchange",
+    "exchanged",
+    "is_first_change",
+    "kept_rows",
+    "look_for_keys",
+    "nextval",
+    "note_conflict",
+    "partial_state",
+    "proposed_row",
+    "row_is_allowed",
+    "scatter_row",
+    "scattered",
+    "take_conflict",
 ];
 
 /// The result types of functions that only PostgreSQL calls, and that are volatile because nobody declares otherwise.
@@ -125,6 +146,7 @@ fn has_effects(oid: Oid) -> bool {
         || ["sql", "plpgsql"].contains(&&*syscache::language_name(function.prolang()))
         || HANDLER_TYPES.contains(&function.prorettype())
         || is_ours && function.prorettype() == pg_sys::TRIGGEROID
-        || (is_ours || is_postgresqls) && REPEATABLE_FUNCTIONS.contains(&&*name);
+        || is_ours && OWN_REPEATABLE_FUNCTIONS.contains(&&*name)
+        || is_postgresqls && REPEATABLE_FUNCTIONS.contains(&&*name);
     !is_harmless
 }

@@ -4,7 +4,8 @@ use anyhow::{Context, ensure};
 use regress::{Session, keys_on_node};
 
 use super::failover_wait::{Client, add_one, after_fault, value_of};
-use super::promotion::{T, cluster_of, create};
+use super::promotion::{T, cluster_of, create, restart, until_failed_over};
+use crate::waiting::until;
 
 fn fails_at_once(session: &Session, sql: &str) -> anyhow::Result<()> {
     let failure = session.failure(sql)?;
@@ -202,4 +203,61 @@ fn code_whose_effects_outlast_a_rollback_runs_once() -> anyhow::Result<()> {
         Ok(())
     };
     after_fault(&cluster, "kill", &[locks, prepares, commits, has_sent_rows])
+}
+
+#[test]
+fn a_held_cursor_does_not_disturb_statements_that_may_be_repeated() -> anyhow::Result<()> {
+    let (_cluster, one) = cluster_of(3)?;
+    one.run("DECLARE held CURSOR WITH HOLD FOR SELECT 1")?;
+    // PostgreSQL allows 100 open scans of its hash tables, one of which holds the portals.
+    one.run("CREATE FUNCTION loops() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ DECLARE r record; BEGIN
+                 FOR i IN 1..200 LOOP FOR r IN SELECT i LOOP END LOOP; END LOOP;
+                 RETURN 7;
+             END $$")?;
+    ensure!(one.integer("SELECT loops()")? == 7);
+    Ok(())
+}
+
+#[test]
+fn statements_that_the_planners_rewrite_wait_for_a_failover() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run(&format!(
+        "CREATE TABLE named (id int PRIMARY KEY, name int UNIQUE, hits int DEFAULT 0)
+             WITH (distributed_by = 'id', colocate_with = '{T}');
+         INSERT INTO named SELECT id, id FROM {T}"
+    ))?;
+    until(&one, "count(*) = 3 FROM shardman.replicas WHERE rel = 'named'::regclass AND in_sync")?;
+    until(&one, "bool_and(in_sync) FROM shardman.replicas")?;
+    let exchanges: Client<'_> = &|session, _| {
+        session.run("SET shardman.exchange = force")?;
+        let join = format!("SELECT count(*) FROM {T} AS a JOIN {T} AS b ON a.v = b.v");
+        ensure!(session.integer(&join)? == 10_000);
+        Ok(())
+    };
+    let upserts: Client<'_> = &|session, key| {
+        let upsert = format!(
+            "INSERT INTO named VALUES (-{key}, {key})
+             ON CONFLICT (name) DO UPDATE SET hits = named.hits + 1 RETURNING id * hits"
+        );
+        ensure!(session.integer(&upsert)? == key);
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[exchanges, upserts])
+}
+
+#[test]
+fn referenced_rows_of_a_replicated_table_are_deleted_after_a_failover() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    one.run(
+        "CREATE TABLE kind (id int PRIMARY KEY) WITH (global); INSERT INTO kind VALUES (0), (1)",
+    )?;
+    one.run(&format!("ALTER TABLE {T} ADD FOREIGN KEY (v) REFERENCES kind ON DELETE CASCADE"))?;
+    one.run(&format!("UPDATE {T} SET v = 1 WHERE id > 10"))?;
+    cluster.on_node("kill", 3)?;
+    until_failed_over(&one, 3)?;
+    one.run("DELETE FROM kind WHERE id = 1")?;
+    restart(&cluster, 3, &one)?;
+    let counts = format!("SELECT (SELECT count(*) FROM {T}) || ' ' || count(*) FROM kind");
+    ensure!(cluster.session(3)?.value(&counts)? == "10 1");
+    Ok(())
 }
