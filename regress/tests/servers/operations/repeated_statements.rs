@@ -5,6 +5,7 @@ use regress::{Session, keys_on_node};
 
 use super::failover_wait::{Client, add_one, after_fault, value_of};
 use super::promotion::{T, cluster_of, create, restart, until_failed_over};
+use crate::one_node_data::warnings;
 use crate::waiting::until;
 
 fn fails_at_once(session: &Session, sql: &str) -> anyhow::Result<()> {
@@ -207,14 +208,10 @@ fn code_whose_effects_outlast_a_rollback_runs_once() -> anyhow::Result<()> {
 
 #[test]
 fn a_held_cursor_does_not_disturb_statements_that_may_be_repeated() -> anyhow::Result<()> {
-    let (_cluster, one) = cluster_of(3)?;
+    let (cluster, one) = cluster_of(3)?;
     one.run("DECLARE held CURSOR WITH HOLD FOR SELECT 1")?;
-    // PostgreSQL allows 100 open scans of its hash tables, one of which holds the portals.
-    one.run("CREATE FUNCTION loops() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ DECLARE r record; BEGIN
-                 FOR i IN 1..200 LOOP FOR r IN SELECT i LOOP END LOOP; END LOOP;
-                 RETURN 7;
-             END $$")?;
-    ensure!(one.integer("SELECT loops()")? == 7);
+    ensure!(one.integer(&format!("SELECT count(*) FROM {T}"))? == 100);
+    ensure!(warnings(&cluster, "leaked hash_seq_search scan")? == 0);
     Ok(())
 }
 
