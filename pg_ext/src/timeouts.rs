@@ -73,8 +73,11 @@ pub const RECOVERY_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 pub const RECOVERY_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a node checks for transactions that block a running failover.
 pub const FAILOVER_UNBLOCK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a statement that waits for a failover checks the metadata log.
+/// How often a statement that waits for a failover checks how far that has come.
 pub const FAILOVER_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The first pause between two attempts of a statement whose node may still answer. It doubles up to the second value.
+pub const FAILOVER_WAIT_RETRY_INTERVALS: [Duration; 2] =
+    [Duration::from_millis(100), Duration::from_millis(800)];
 /// How long a node waits for its followers before it reports an earlier commit to other nodes.
 pub const FOLLOWER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a process that is not committing checks how far this node's followers have flushed.

@@ -5,14 +5,14 @@ use pg::shared_memory::Area;
 use crate::ha::replicas;
 use crate::node::backend_slot::BACKEND_SLOTS;
 use crate::node::serving::SERVING_STATE;
-use crate::node::{outages, unconfirmed_commits};
+use crate::node::{outages, outlooks, unconfirmed_commits};
 use crate::tables::row_log::progress::ROW_LOGS;
 use crate::tables::sequence;
 use crate::txn::counters::COUNTERS;
 use crate::txn::gate;
 
 /// Everything of ours in shared memory.
-pub static AREAS: [&(dyn Area + Sync); 11] = [
+pub static AREAS: [&(dyn Area + Sync); 12] = [
     &BACKEND_SLOTS,
     &COUNTERS,
     &SERVING_STATE,
@@ -23,5 +23,6 @@ pub static AREAS: [&(dyn Area + Sync); 11] = [
     &replicas::PROGRESS,
     &replicas::LEASES,
     &outages::OUTAGES,
+    &outlooks::OUTLOOKS,
     &unconfirmed_commits::UNCONFIRMED,
 ];

@@ -14,6 +14,7 @@ pub mod log_client;
 pub mod member_list;
 pub mod origin;
 pub mod outages;
+pub mod outlooks;
 pub mod role;
 pub mod secrets;
 pub mod serving;

@@ -12,13 +12,13 @@ use cluster::{LogIndex, NodeId};
 use pg::restart::{Restart, catch_error};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::wait::{WaitEvent, sleep};
-use pg::{Error, Report, SqlState, transaction};
+use pg::{Error, SqlState, transaction};
 use pgrx::prelude::*;
 
 use crate::node::session_kind::{is_known_user_session, is_node_session};
-use crate::node::{log_client, outages, serving};
+use crate::node::{outages, outlooks, serving};
 use crate::settings;
-use crate::timeouts::FAILOVER_WAIT_POLL_INTERVAL;
+use crate::timeouts::{FAILOVER_WAIT_POLL_INTERVAL, FAILOVER_WAIT_RETRY_INTERVALS};
 use crate::txn::{advisory, old_snapshots};
 
 thread_local! {
@@ -148,44 +148,44 @@ pub struct Wait {
     deadline: Instant,
     /// The position of the metadata log when no failover was to be expected any more.
     settled_at: Option<LogIndex>,
+    /// The pause before the next attempt, while the node may still answer.
+    pause: Duration,
 }
 
 impl Wait {
     /// Begins to count `shardman.failover_wait`.
     pub fn begin() -> Wait {
-        Wait { deadline: Instant::now() + settings::failover_wait(), settled_at: None }
+        let deadline = Instant::now() + settings::failover_wait();
+        Wait { deadline, settled_at: None, pause: FAILOVER_WAIT_RETRY_INTERVALS[0] }
     }
 
     /// Waits until another attempt may succeed, and returns false if none will in time. `lost` are the nodes that the
     /// last attempt could not reach; without any, a failover has canceled it.
-    pub fn until_next_attempt(
-        &mut self,
-        cause: Option<Cause>,
-        lost: &[NodeId],
-    ) -> Result<bool, Report> {
+    pub fn until_next_attempt(&mut self, cause: Option<Cause>, lost: &[NodeId]) -> bool {
+        let [first_pause, longest_pause] = FAILOVER_WAIT_RETRY_INTERVALS;
+        let least = match cause {
+            Some(Cause::NotServing | Cause::Moved) => Outlook::Undecided,
+            Some(Cause::Outage) | None => Outlook::Settled,
+        };
+        let concerns = |(node, outlook): &(NodeId, Outlook)| match lost {
+            [] => *outlook == Outlook::FailingOver,
+            _ => lost.contains(node),
+        };
+        let failed_at = Instant::now();
         while Instant::now() < self.deadline {
-            let (index, metadata) = log_client::ask_log(LogIndex(0), Duration::ZERO)?;
-            let suspects = metadata.nodes().map(|node| node.id);
-            let outlook = match lost {
-                [] => suspects
-                    .map(|node| metadata.outlook(node))
-                    .find(|it| *it == Outlook::FailingOver),
-                _ => lost.iter().map(|node| metadata.outlook(*node)).max(),
-            };
-            let least = match cause {
-                Some(Cause::NotServing | Cause::Moved) => Outlook::Undecided,
-                Some(Cause::Outage) | None => Outlook::Settled,
-            };
-            match outlook.map_or(least, |it| it.max(least)) {
-                Outlook::FailingOver => sleep(WaitEvent::Failover, FAILOVER_WAIT_POLL_INTERVAL),
-                Outlook::Undecided => {
-                    sleep(WaitEvent::Failover, 2 * FAILOVER_WAIT_POLL_INTERVAL);
-                    return Ok(true);
+            let position = outlooks::position();
+            match outlooks::unsettled().filter(concerns).map(|(_, it)| it).fold(least, Ord::max) {
+                Outlook::FailingOver => self.pause = first_pause,
+                Outlook::Undecided if failed_at.elapsed() >= self.pause => {
+                    self.pause = longest_pause.min(2 * self.pause);
+                    return true;
                 }
+                Outlook::Undecided => {}
                 // The failover may have ended during the attempt.
-                Outlook::Settled => return Ok(self.settled_at.replace(index) != Some(index)),
+                Outlook::Settled => return self.settled_at.replace(position) != Some(position),
             }
+            sleep(WaitEvent::Failover, FAILOVER_WAIT_POLL_INTERVAL);
         }
-        Ok(false)
+        false
     }
 }

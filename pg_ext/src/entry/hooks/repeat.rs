@@ -40,7 +40,7 @@ pub unsafe fn repeat<R: Restart>(
                 }
                 // The lookups have taken a snapshot, for which a promotion would wait.
                 pg::syscache::invalidate_catalog_snapshot();
-                Ok(wait.until_next_attempt(cause, &lost)?)
+                Ok(wait.until_next_attempt(cause, &lost))
             });
             if !may_go_on {
                 raw::ReThrowError(error);

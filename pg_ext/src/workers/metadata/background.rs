@@ -10,7 +10,7 @@ use raft::{Event, Level};
 use super::applier::Applier;
 use super::server_state;
 use super::wake_up::WakeUp;
-use crate::node::{credential, identity, incarnation, origin, outages, serving, worker};
+use crate::node::{credential, identity, incarnation, origin, outages, outlooks, serving, worker};
 use crate::{schema_change, settings};
 
 /// What could not be applied is tried again after this time, in milliseconds.
@@ -108,6 +108,7 @@ fn take_events(events: &Receiver<Event>, applier: &mut Applier) -> Result<(), St
             Event::Applied { index, metadata } => {
                 serving::note_metadata(&metadata);
                 outages::note(&metadata);
+                outlooks::note(index, &metadata);
                 applier.enqueue(index, metadata);
             }
             Event::Adopted(identity) => {

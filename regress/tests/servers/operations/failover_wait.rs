@@ -307,6 +307,31 @@ fn a_wait_for_a_failover_ends_with_its_timeout_or_a_cancel() -> anyhow::Result<(
 }
 
 #[test]
+fn statements_that_wait_ask_nothing_of_the_metadata_worker() -> anyhow::Result<()> {
+    const CLIENTS: usize = 20;
+    let (cluster, _) = cluster_of(3)?;
+    let (admin, key) = (cluster.superuser(1)?, keys_on_node(&cluster, T, 3)?[0]);
+    // The leader marks no node down.
+    admin.run("ALTER SYSTEM SET shardman.node_timeout = 0")?;
+    admin.run("SELECT pg_reload_conf(), shardman.transfer_leadership(1)")?;
+    let worker = admin.value(
+        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'shardman metadata worker'",
+    )?;
+    // A backend keeps its connection with the worker.
+    let open_files = || std::fs::read_dir(format!("/proc/{worker}/fd")).map(Iterator::count);
+    let before = open_files()?;
+    cluster.on_node("kill", 3)?;
+    let clients = (0..CLIENTS).map(|_| cluster.session(1)).collect::<Result<Vec<_>, _>>()?;
+    for client in &clients {
+        client.run("SET shardman.failover_wait = '60ms'")?;
+        let failure = client.failure(&format!("SELECT v FROM {T} WHERE id = {key}"))?;
+        ensure!(failure.code().code() == "08001", "{failure:?}");
+    }
+    ensure!(open_files()? < before + CLIENTS / 2);
+    Ok(())
+}
+
+#[test]
 fn a_rolling_restart_under_load_fails_no_statement() -> anyhow::Result<()> {
     let (cluster, _) = cluster_of(3)?;
     let mut added = 0;
