@@ -20,7 +20,7 @@ use super::{buffer, copy, position};
 use crate::catalog::{ActingAs, Member, forget_registry, is_installed, last_table_id, registry};
 use crate::node::identity::my_identity_if_any;
 use crate::node::incarnation::current_incarnation;
-use crate::node::{log_client, worker};
+use crate::node::{log_client, serving, worker};
 use crate::tables::replicated::apply_own;
 use crate::timeouts::{
     ROW_LOG_APPLY_RETRY_INTERVAL, ROW_LOG_LOCAL_COMMIT_TIMEOUT, ROW_LOG_REPORT_INTERVAL,
@@ -112,9 +112,6 @@ impl Applier {
             Ok(if is_installed() { registry()?.member(me).cloned() } else { None })
         })?;
         let Some(own) = own else { return Ok(false) };
-        if own.is_down {
-            catching_errors(|| copy::undo_overruled(self.log, &own))?;
-        }
         let after = self.seen;
         let is_settled = after >= progress::position(self.log);
         let limit_ms = if is_settled { ENTRY_WAIT_MS } else { OUTCOME_WAIT_MS };
@@ -124,6 +121,10 @@ impl Applier {
             Response::RowEntries { truncated, entries, .. } => (truncated, entries),
             other => return Err(unexpected(other)),
         };
+        // Asked after the entries have come, so that none is applied on top of overruled rows.
+        if !serving::serves_clients() && catching_errors(|| copy::undo_overruled(self.log, &own))? {
+            return Ok(true);
+        }
         // Truncated entries are settled.
         self.seen = self.seen.max(truncated.min(progress::position(self.log)));
         if truncated > progress::position(self.log) {

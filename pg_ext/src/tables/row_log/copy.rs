@@ -35,10 +35,11 @@ pub fn has_overruled_rows(me: NodeId) -> Result<bool, Report> {
     Ok(log_client::local_row_logs()?.logs.iter().any(|it| it.overruled_of(me).is_some()))
 }
 
-/// Rebuilds the copies if they may have rows that this node's failover has aborted. The node is down until then.
-pub fn undo_overruled(log: RowLogId, own: &Member) -> Result<(), Report> {
+/// Rebuilds the copies if they may have rows that this node's failover has aborted, and returns whether it did. The
+/// node is down until then.
+pub fn undo_overruled(log: RowLogId, own: &Member) -> Result<bool, Report> {
     let state = log_client::local_row_logs()?.logs.into_iter().find(|it| it.id == log);
-    let Some(overruled) = state.and_then(|it| it.overruled_of(own.id)) else { return Ok(()) };
+    let Some(overruled) = state.and_then(|it| it.overruled_of(own.id)) else { return Ok(false) };
     // A server that was frozen may still be committing such a transaction.
     if in_transaction(recovery::is_deciding)? {
         return Err(Report::new(
@@ -53,7 +54,7 @@ pub fn undo_overruled(log: RowLogId, own: &Member) -> Result<(), Report> {
     let rebuilt = RowLogCommand::NoteRebuilt { node: own.id, log, overruled };
     log_client::propose(MetadataCommand::RowLog(rebuilt))?;
     // Otherwise the next pass could still find the note, and copy again.
-    log_client::ask(&Request::Confirm).map(drop)
+    log_client::ask(&Request::Confirm).map(|_| true)
 }
 
 /// Makes this node's copies equal to those of another that has reached `least`, and its position with them.
