@@ -7,6 +7,7 @@ use cluster::metadata::{Metadata, MetadataCommand, Outcome};
 use cluster::recovery::{Decision, Log, Peer, Prepared, Server};
 use cluster::txn::{Answer, Gid, Incarnation, LocalOutcome, TransactionName};
 use cluster::{NodeId, TokenId};
+use fdw::Phase;
 use pg::Report;
 use pgrx::prelude::*;
 use raft::{Request, Response};
@@ -15,7 +16,7 @@ use super::nodes::Sessions;
 use super::{decision, local};
 use crate::catalog::{Member, Registry, registry, replica_levels};
 use crate::node::identity::my_identity;
-use crate::node::{incarnation, log_client, serving};
+use crate::node::{incarnation, log_client, outages, serving};
 use crate::rpc::peers::no_such_node;
 use crate::timeouts::RECOVERY_FLUSH_TIMEOUT;
 use crate::txn::counters::note_recovered;
@@ -174,6 +175,15 @@ impl Server for ThisServer<'_> {
     }
 
     async fn finish(&mut self, part: &Prepared, commits: bool) -> Result<(), Report> {
+        // Its commits wait for followers that receive nothing any more. That would hold up the parts on other nodes,
+        // whose locks the failover needs.
+        if outages::latest(part.node).phase == Phase::FailingOver {
+            return Err(Report::new(
+                PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
+                format!("node {} is failing over", part.node),
+            )
+            .hint("This is tried again."));
+        }
         self.sessions.finish(&self.member(part.node)?, &part.gid, commits)?;
         note_recovered();
         Ok(())

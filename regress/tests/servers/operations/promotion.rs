@@ -179,6 +179,37 @@ pub fn resume_overruled_commit(
 }
 
 #[test]
+fn recovery_commits_nothing_on_a_node_that_is_failing_over() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (two, three) = (cluster.superuser(2)?, cluster.superuser(3)?);
+    two.run("SELECT shardman.transfer_leadership(1)")?;
+    let keys = [keys_on_node(&cluster, T, 2)?[0], keys_on_node(&cluster, T, 3)?[0]];
+    let workers =
+        [pause_worker(&two, "recovery worker")?, pause_worker(&three, "recovery worker")?];
+    let (session, decided) = (cluster.session(2)?, Failpoint::arm(&cluster, "commit-decided")?);
+    let sql = format!("UPDATE {T} SET v = 1 WHERE id IN ({}, {})", keys[0], keys[1]);
+    let commit = std::thread::spawn(move || session.run(&sql));
+    let backend = decided.reached()?;
+    // The node's backends go on, and so could wait for its replica node for as long as the failover takes.
+    let (keeper, fenced) =
+        (pause_worker(&three, "keeper")?, Failpoint::arm(&cluster, "failover-fenced")?);
+    let metadata_worker = pause(&three, "backend_type = 'shardman metadata worker'")?;
+    let driver = fenced.reached()?;
+    // This returns when node 2 has applied the log, and with it the fence.
+    two.run("SELECT shardman.set_zone(2, NULL)")?;
+    two.run("SELECT shardman.recover_xacts()")?;
+    let is_untouched = three.value(
+        "SELECT EXISTS (SELECT FROM pg_prepared_xacts)
+            AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'COMMIT PREPARED%' AND state = 'active')",
+    )?;
+    drop((backend, driver, metadata_worker, keeper, workers));
+    ensure!(is_untouched == "t");
+    commit.join().expect("no panic")?;
+    until_failed_over(&one, 3)?;
+    ensure_changed(&one, T, &keys)
+}
+
+#[test]
 fn a_commit_that_a_failover_has_lost_is_not_acknowledged() -> anyhow::Result<()> {
     let (cluster, one) = cluster_of(3)?;
     // The keeper has just found that its node is not cut off.
