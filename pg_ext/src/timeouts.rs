@@ -185,6 +185,8 @@ pub const ROW_LOG_REPORT_INTERVAL: Duration = Duration::from_millis(1000);
 pub const ROW_LOG_APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a commit repeats a request to a row log whose answer was lost, and waits for the preceding entries.
 pub const ROW_LOG_COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a commit that a row log has accepted may go on waiting for the preceding entries after an interrupt.
+pub const ROW_LOG_INTERRUPT_DELAY: Duration = Duration::from_millis(500);
 /// The pause before an append to a row log is repeated: a metadata worker that is starting refuses at once.
 pub const ROW_LOG_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node that copies the tables of a row log waits to connect, and for each step.

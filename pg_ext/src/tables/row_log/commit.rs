@@ -17,9 +17,9 @@ use cluster::row_log::{
     RowLogPosition, RowPart,
 };
 use cluster::txn::TransactionName;
-use pg::Report;
 use pg::transaction::Subtransaction;
 use pg::wait::{WaitEvent, pause};
+use pg::{Report, session};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 use raft::{RaftError, Request, Response};
@@ -32,7 +32,9 @@ use crate::node::identity::my_identity;
 use crate::node::incarnation::current_incarnation;
 use crate::node::log_client;
 use crate::schema_change::other_than_logs;
-use crate::timeouts::{ROW_LOG_APPEND_RETRY_INTERVAL, ROW_LOG_COMMIT_TIMEOUT};
+use crate::timeouts::{
+    ROW_LOG_APPEND_RETRY_INTERVAL, ROW_LOG_COMMIT_TIMEOUT, ROW_LOG_INTERRUPT_DELAY,
+};
 use crate::txn::recovery;
 use crate::txn::sync_commit::wait;
 
@@ -210,16 +212,25 @@ fn send_pieces(transaction: TransactionName, part: &mut RowPart) -> Result<(), R
 
 /// Waits until all earlier entries are applied here, and records this transaction's own entry as applied.
 fn take_turn(positions: &[(RowLogId, RowLogPosition)]) -> Result<(), Report> {
+    let deadline = Instant::now() + ROW_LOG_COMMIT_TIMEOUT;
     for (log, at) in positions {
-        if !progress::wait_for(*log, at.previous(), ROW_LOG_COMMIT_TIMEOUT) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-                format!(
-                    "timed out while waiting for this node to apply log entry {}",
-                    at.previous()
-                ),
-            )
-            .hint("Look at shardman.logs."));
+        let previous = at.previous();
+        while !progress::wait_for(*log, previous, ROW_LOG_INTERRUPT_DELAY) {
+            // After the log's decision interrupts are held, so that one does not fail a commit that is about to succeed.
+            if session::is_cancel_pending() || session::is_termination_pending() {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_QUERY_CANCELED,
+                    format!("canceled while waiting for this node to apply log entry {previous}"),
+                )
+                .hint("Look at shardman.logs."));
+            }
+            if Instant::now() > deadline {
+                return Err(Report::new(
+                    PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                    format!("timed out while waiting for this node to apply log entry {previous}"),
+                )
+                .hint("Look at shardman.logs."));
+            }
         }
     }
     positions.iter().try_for_each(|(log, at)| position::record(*log, *at))

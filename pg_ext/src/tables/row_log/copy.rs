@@ -9,7 +9,7 @@ use cluster::row_log::{RowLogCommand, RowLogId, RowLogPosition};
 use pg::Report;
 use pg::transaction::in_transaction;
 use pgrx::prelude::*;
-use raft::Request;
+use raft::{Request, RowLogView};
 
 use super::{position, progress};
 use crate::catalog::Member;
@@ -24,10 +24,13 @@ use crate::txn::recovery;
 
 /// Whether this node cannot apply the log to its copies as they are.
 pub fn is_due(log: RowLogId) -> Result<bool, Report> {
-    let state = log_client::local_row_logs()?.logs.into_iter().find(|it| it.id == log);
     let me = my_identity()?.node_id;
-    Ok(state
+    Ok(state_of(log)?
         .is_some_and(|it| it.truncated > progress::position(log) || it.overruled_of(me).is_some()))
+}
+
+fn state_of(log: RowLogId) -> Result<Option<RowLogView>, Report> {
+    Ok(log_client::local_row_logs()?.logs.into_iter().find(|it| it.id == log))
 }
 
 /// Whether copies of this node may have rows that its failover has aborted.
@@ -38,8 +41,9 @@ pub fn has_overruled_rows(me: NodeId) -> Result<bool, Report> {
 /// Rebuilds the copies if they may have rows that this node's failover has aborted, and returns whether it did. The
 /// node is down until then.
 pub fn undo_overruled(log: RowLogId, own: &Member) -> Result<bool, Report> {
-    let state = log_client::local_row_logs()?.logs.into_iter().find(|it| it.id == log);
-    let Some(overruled) = state.and_then(|it| it.overruled_of(own.id)) else { return Ok(false) };
+    let Some(overruled) = state_of(log)?.and_then(|it| it.overruled_of(own.id)) else {
+        return Ok(false);
+    };
     // A server that was frozen may still be committing such a transaction.
     if in_transaction(recovery::is_deciding)? {
         return Err(Report::new(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::standby_sync::is_ours;
 use pg::wait::{WaitEvent, wait_until};
-use pg::{Report, compat, wal};
+use pg::{Report, compat, session, transaction, wal};
 use pgrx::prelude::*;
 
 use super::{catalog_locks, interrupts};
@@ -149,14 +149,10 @@ pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
 ///
 /// A node that learns of its failover stops waiting for its followers, so the end of the wait proves nothing there. It
 /// has terminated its clients before, and it gets no lease while their transactions have locks on what has failed over.
-#[allow(unsafe_code)]
 fn may_be_overruled() -> bool {
-    // SAFETY: reads a flag that a signal handler sets, and a variable of the backend.
-    let is_terminated_writer = unsafe {
-        std::ptr::read_volatile(&raw const pg_sys::ProcDiePending) != 0
-            && pg_sys::GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId
-    };
-    is_terminated_writer && serving::has_lost_lease()
+    session::is_termination_pending()
+        && transaction::xid_if_any() != pg_sys::InvalidTransactionId
+        && serving::has_lost_lease()
 }
 
 /// Sends nothing more to the client of a session that is being terminated, as PostgreSQL does when that ends its own
@@ -190,12 +186,12 @@ fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
     // round, and followers are sent only what is flushed.
     wal::flush(written);
     while !is_safe(written) {
-        // SAFETY: a flag that a signal handler sets; interrupts are held, as the wait asks for,
-        // and the setting is still in force. The pause is for a wait that ends at once.
+        if session::is_termination_pending() {
+            return false;
+        }
+        // SAFETY: interrupts are held, as the wait asks for, and the setting is still in force. The pause is for a wait
+        // that ends at once.
         unsafe {
-            if std::ptr::read_volatile(&raw const pg_sys::ProcDiePending) != 0 {
-                return false;
-            }
             pg_sys::SyncRepWaitForLSN(written, true);
             pg_sys::pg_usleep(PAUSE_MICROS);
         }
@@ -219,7 +215,9 @@ pub fn check_followers_flushed() -> Result<(), Report> {
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-        "this node's standby does not have its last commits yet",
+        "this node's standby or replicas do not have its last commits yet",
     )
-    .hint("Look at shardman.standbys. The operation is retried automatically."))
+    .hint(
+        "Look at shardman.standbys and shardman.replicas. The operation is retried automatically.",
+    ))
 }
