@@ -11,6 +11,8 @@ use fdw::{Outage, Phase};
 use pg::clock;
 use pg::shared_memory::Shared;
 
+use super::outlooks;
+
 /// The latest outage of one node. Only the metadata worker writes it.
 pub struct Latest {
     /// Zero while the slot is free.
@@ -22,6 +24,8 @@ pub struct Latest {
     incarnation: AtomicU64,
     /// Whether the node has had another incarnation since.
     has_new_server: AtomicBool,
+    /// Whether the outage has led to a failover to the node's replicas.
+    has_failed_over: AtomicBool,
 }
 
 /// The latest outages of up to 64 nodes. If more nodes have had one, the oldest is forgotten.
@@ -51,6 +55,13 @@ pub fn with_new_server() -> impl Iterator<Item = (NodeId, i64)> {
     slots.map(|it| (NodeId(it.node.load(Ordering::Acquire)), it.began.load(Ordering::Relaxed)))
 }
 
+/// Whether a node is down, and keeps its partitions until it returns: no failover has taken them or is to be expected.
+pub fn is_lasting(node: NodeId) -> bool {
+    latest(node).phase == Phase::Down
+        && slot_of(node).is_some_and(|slot| !slot.has_failed_over.load(Ordering::Acquire))
+        && outlooks::unsettled().all(|(other, _)| other != node)
+}
+
 /// A number that grows whenever a node is marked down, and when a failover begins or ends.
 fn changes() -> u32 {
     OUTAGES.all().iter().map(|slot| slot.number.load(Ordering::Relaxed)).max().unwrap_or(0)
@@ -73,6 +84,8 @@ pub fn note(metadata: &Metadata) {
             record_phase(member.id, phase);
         }
         let Some(slot) = slot_of(member.id) else { continue };
+        let has_failed_over = metadata.failover_outcome(member.id).is_some();
+        slot.has_failed_over.store(has_failed_over, Ordering::Release);
         let incarnation = metadata.incarnation_of(member.id).map_or(0, |it| it.0);
         if before == Phase::Over && phase != Phase::Over {
             slot.has_new_server.store(false, Ordering::Release);

@@ -12,7 +12,7 @@ use cluster::{LogIndex, NodeId};
 use pg::restart::{Restart, catch_error};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::wait::{WaitEvent, sleep};
-use pg::{Error, SqlState, transaction};
+use pg::{Error, Report, SqlState, transaction};
 use pgrx::prelude::*;
 
 use crate::node::session_kind::{is_known_user_session, is_node_session};
@@ -71,7 +71,9 @@ impl Cause {
             SqlState::UNABLE_TO_ESTABLISH_CONNECTION | SqlState::CONNECTION_FAILURE => {
                 Some(Cause::Outage)
             }
-            SqlState::SERIALIZATION_FAILURE if serving::is_refusal(message) => {
+            SqlState::SERIALIZATION_FAILURE
+                if serving::is_refusal(message) || is_about_failover(message) =>
+            {
                 // The clients of a server that may have been replaced have to go to another one.
                 let is_replaced = serving::has_stepped_down() || serving::may_be_failed_over();
                 (!is_replaced).then_some(Cause::NotServing)
@@ -94,6 +96,19 @@ impl Cause {
         let message = (!error.message.is_null()).then(|| unsafe { CStr::from_ptr(error.message) });
         Cause::of(error.sqlerrcode, message.unwrap_or_default().to_bytes())
     }
+}
+
+/// The error for a statement that needs a node which the catalogue has as down, but not for long.
+pub fn failing_over(node_name: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("node \"{node_name}\" is failing over or returning"),
+    )
+    .hint("Retry the transaction.")
+}
+
+fn is_about_failover(message: &[u8]) -> bool {
+    message.ends_with(b"\" is failing over or returning")
 }
 
 /// Runs `work`, and returns its error if waiting may cure that and the client would not notice a rollback.

@@ -8,6 +8,8 @@ use pgrx::prelude::*;
 use super::apply::has_other_referrers;
 use crate::catalog::{loaded_registry, registry};
 use crate::node::identity::{my_identity, my_identity_if_any};
+use crate::node::outages;
+use crate::txn::failover_wait::failing_over;
 
 /// Refuses the work of a node that is marked down, or on one that is.
 pub fn check(coordinator: NodeId) -> Result<(), Report> {
@@ -45,19 +47,23 @@ pub fn is_anyone_down() -> Result<bool, Report> {
 /// Refuses to remove rows that sharded tables may reference on a node that is down, where that cannot be checked.
 pub fn check_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
     let registry = registry()?;
-    let mut down = registry.members().iter().filter(|member| member.is_down);
-    let Some(down) = down.find(|member| registry.has_partitions(member.id)) else { return Ok(()) };
+    let down = registry.members().iter().filter(|it| it.is_down && registry.has_partitions(it.id));
+    let Some(down) = down.max_by_key(|it| outages::is_lasting(it.id)) else { return Ok(()) };
     if !has_other_referrers(rel)? {
         return Ok(());
+    }
+    let table = printed_name(rel);
+    if !outages::is_lasting(down.id) {
+        return Err(failing_over(&down.name)
+            .detail(format!("Its rows that reference table {table} cannot be checked yet.")));
     }
     Err(Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!(
-            "cannot delete rows of replicated table {} while node \"{}\" is down",
-            printed_name(rel),
+            "cannot delete rows or change keys of replicated table {table} while node \"{}\" is down",
             down.name
         ),
     )
     .detail("Sharded tables reference the table, and their rows on that node cannot be looked at.")
-    .hint("Retry when the node is back or has failed over."))
+    .hint("Retry when the node is back."))
 }

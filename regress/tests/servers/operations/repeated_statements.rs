@@ -3,7 +3,8 @@
 use anyhow::{Context, ensure};
 use regress::{Session, keys_on_node};
 
-use super::failover_wait::{Client, add_one, after_fault, value_of};
+use super::bank::add_standby;
+use super::failover_wait::{Client, add_one, after_fault, cluster_without_replicas, value_of};
 use super::promotion::{T, cluster_of, create, restart, until_failed_over};
 use crate::one_node_data::warnings;
 use crate::waiting::until;
@@ -257,4 +258,28 @@ fn referenced_rows_of_a_replicated_table_are_deleted_after_a_failover() -> anyho
     let counts = format!("SELECT (SELECT count(*) FROM {T}) || ' ' || count(*) FROM kind");
     ensure!(cluster.session(3)?.value(&counts)? == "10 1");
     Ok(())
+}
+
+#[test]
+fn changes_of_referenced_rows_wait_until_a_standby_has_replaced_a_node() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let one = cluster.session(1)?;
+    one.run("CREATE TABLE kind (id int PRIMARY KEY) WITH (global)")?;
+    one.run("INSERT INTO kind SELECT generate_series(0, 100)")?;
+    one.run(&format!("UPDATE {T} SET v = id"))?;
+    one.run(&format!(
+        "ALTER TABLE {T} ADD FOREIGN KEY (v) REFERENCES kind ON DELETE CASCADE ON UPDATE CASCADE"
+    ))?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let deletes: Client<'_> = &|session, key| {
+        session.run(&format!("DELETE FROM kind WHERE id = {key}"))?;
+        ensure!(session.integer(&format!("SELECT count(*) FROM {T} WHERE id = {key}"))? == 0);
+        Ok(())
+    };
+    let updates: Client<'_> = &|session, key| {
+        session.run(&format!("UPDATE kind SET id = -id WHERE id = {key}"))?;
+        ensure!(value_of(session, key)? == -key);
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[deletes, updates])
 }
