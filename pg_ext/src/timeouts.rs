@@ -84,10 +84,10 @@ pub const FOLLOWER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub const FOLLOWER_FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a schema change waits before it reports a failure of the DDL queue, which may only be waiting for a lock.
 pub const DDL_FAILURE_REPORT_DELAY: Duration = Duration::from_secs(3);
-/// How long the append of a schema change to the metadata log is repeated while its answer is lost.
-pub const DDL_APPEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before a schema change is appended again: a metadata worker that is starting refuses at once.
-pub const DDL_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a commit repeats an append to the metadata log while its answer is lost.
+pub const LOG_APPEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before an append is repeated: a metadata worker that is starting refuses at once.
+pub const LOG_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting backend repeats its request for the DDL lock: the log forgets the requests of a node that was
 /// marked down, and without a majority there is no wait queue.
 pub const DDL_LOCK_REQUEST_INTERVAL: Duration = Duration::from_secs(3);
@@ -183,12 +183,10 @@ pub const ROW_LOG_LOCAL_COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
 pub const ROW_LOG_REPORT_INTERVAL: Duration = Duration::from_millis(1000);
 /// How long the applier of a row log pauses after an error.
 pub const ROW_LOG_APPLY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a commit repeats a request to a row log whose answer was lost, and waits for the preceding entries.
+/// How long a commit waits for this node to apply the preceding entries of a row log.
 pub const ROW_LOG_COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a commit that a row log has accepted may go on waiting for the preceding entries after an interrupt.
 pub const ROW_LOG_INTERRUPT_DELAY: Duration = Duration::from_millis(500);
-/// The pause before an append to a row log is repeated: a metadata worker that is starting refuses at once.
-pub const ROW_LOG_APPEND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node that copies the tables of a row log waits to connect, and for each step.
 pub const ROW_LOG_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a schema change waits for a node to apply the entries of a row log that precede its fence.

@@ -10,6 +10,7 @@ mod disk;
 pub mod files;
 pub mod identity;
 pub mod incarnation;
+pub mod log_append;
 pub mod log_client;
 pub mod member_list;
 pub mod origin;

@@ -7,23 +7,21 @@
 
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
-use std::time::Instant;
 
 use cluster::TokenId;
 use cluster::ddl_log::{DdlAnswer, DdlCommand, DdlEntry, DdlRefusal, EntryKind};
 use cluster::metadata::{MetadataCommand, Outcome, Refusal};
 use pg::transaction::Subtransaction;
-use pg::wait::{WaitEvent, pause};
 use pg::{Report, session};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
-use raft::{RaftError, Request, Response};
+use raft::Request;
 
 use super::transaction::{self, Change, Phase};
 use super::{other_work, token};
 use crate::node::identity::my_identity;
+use crate::node::log_append::{self, Unanswered};
 use crate::node::log_client;
-use crate::timeouts::{DDL_APPEND_RETRY_INTERVAL, DDL_APPEND_TIMEOUT};
 use crate::txn::sync_commit::wait;
 
 thread_local! {
@@ -94,9 +92,8 @@ fn decide() -> Result<(), Report> {
         DdlEntry { ended, ..DdlEntry::new(change.token, kind, now, change.steps()) }
     });
     let Some(entry) = entry else { return Ok(()) };
-    let request = Request::Propose(MetadataCommand::Ddl(DdlCommand::Append(entry)));
     // An interrupt ends the wait, not what is waited for.
-    PgTryBuilder::new(AssertUnwindSafe(|| append(&request, kind)))
+    PgTryBuilder::new(AssertUnwindSafe(|| append(entry, kind)))
         .catch_when(PgSqlErrorCode::ERRCODE_QUERY_CANCELED, |_| {
             Err(outcome_unknown("The wait for the metadata log was interrupted."))
         })
@@ -110,44 +107,23 @@ fn decide() -> Result<(), Report> {
     Ok(())
 }
 
-fn append(request: &Request, kind: EntryKind) -> Result<(), Report> {
-    let deadline = Instant::now() + DDL_APPEND_TIMEOUT;
-    let mut may_be_in = false;
-    loop {
-        let error = match log_client::try_ask(request) {
-            Ok(Ok(Response::Proposed { outcome, .. })) => match outcome {
-                Outcome::Ddl(DdlAnswer::Accepted { .. }) => return Ok(()),
-                Outcome::Refused(Refusal::Ddl(refusal)) => {
-                    // Nothing is and nothing will be in the log.
-                    transaction::with(|change| change.phase = Phase::Working);
-                    return Err(refused(refusal));
-                }
-                other => return Err(token::unexpected(format!("{other:?}"))),
-            },
-            Ok(Ok(other)) => return Err(token::unexpected(format!("{other:?}"))),
-            Ok(Err(error)) => {
-                may_be_in |= matches!(error, RaftError::OutcomeUnknown);
-                token::no_majority(error)
-            }
-            // The worker is restarting, and may have appended the entry.
-            Err(report) => {
-                may_be_in = true;
-                report
-            }
-        };
-        if !may_be_in {
-            // Nothing was appended, and nothing will be.
-            transaction::with(|change| change.phase = Phase::Working);
-            return Err(error);
-        }
-        if Instant::now() > deadline {
+fn append(entry: DdlEntry, kind: EntryKind) -> Result<(), Report> {
+    let command = MetadataCommand::Ddl(DdlCommand::Append(entry));
+    let error = match log_append::append(command, token::no_majority) {
+        Ok(Outcome::Ddl(DdlAnswer::Accepted { .. })) => return Ok(()),
+        Ok(Outcome::Refused(Refusal::Ddl(refusal))) => refused(refusal),
+        Ok(other) => return Err(token::unexpected(format!("{other:?}"))),
+        Err(Unanswered::NotAppended(error)) => error,
+        Err(Unanswered::MayBeAppended(error)) => {
             return match kind {
                 EntryKind::Complete => Err(outcome_unknown(&error.message)),
                 EntryKind::Intent => Err(error),
             };
         }
-        pause(WaitEvent::MetadataLog, DDL_APPEND_RETRY_INTERVAL);
-    }
+    };
+    // Nothing is and nothing will be in the log.
+    transaction::with(|change| change.phase = Phase::Working);
+    Err(error)
 }
 
 fn refused(refusal: DdlRefusal) -> Report {

@@ -18,11 +18,10 @@ use cluster::row_log::{
 };
 use cluster::txn::TransactionName;
 use pg::transaction::Subtransaction;
-use pg::wait::{WaitEvent, pause};
 use pg::{Report, session};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
-use raft::{RaftError, Request, Response};
+use raft::Request;
 
 use super::refusal::{no_majority, refused, unexpected};
 use super::{buffer, position, progress};
@@ -30,11 +29,10 @@ use crate::catalog::registry;
 use crate::node::backend_slot::my_backend_slot;
 use crate::node::identity::my_identity;
 use crate::node::incarnation::current_incarnation;
+use crate::node::log_append::{self, Unanswered};
 use crate::node::log_client;
 use crate::schema_change::other_than_logs;
-use crate::timeouts::{
-    ROW_LOG_APPEND_RETRY_INTERVAL, ROW_LOG_COMMIT_TIMEOUT, ROW_LOG_INTERRUPT_DELAY,
-};
+use crate::timeouts::{ROW_LOG_COMMIT_TIMEOUT, ROW_LOG_INTERRUPT_DELAY};
 use crate::txn::recovery;
 use crate::txn::sync_commit::wait;
 
@@ -152,9 +150,8 @@ fn decide() -> Result<(), Report> {
     if let Some(place) = my_backend_slot() {
         place.asked_log.store(1, Ordering::Release);
     }
-    let request = Request::Propose(MetadataCommand::RowLog(RowLogCommand::Append(entry)));
     // An interrupt ends the wait, but not the append.
-    let positions = PgTryBuilder::new(AssertUnwindSafe(|| append(&request, kind)))
+    let positions = PgTryBuilder::new(AssertUnwindSafe(|| append(entry)))
         .catch_when(PgSqlErrorCode::ERRCODE_QUERY_CANCELED, |error| match kind {
             RowEntryKind::Complete => {
                 Err(outcome_unknown("The wait for the log's answer was interrupted."))
@@ -183,27 +180,14 @@ fn decide() -> Result<(), Report> {
 
 /// Sends the changes of a large part to the log in pieces, ahead of the entry.
 fn send_pieces(transaction: TransactionName, part: &mut RowPart) -> Result<(), Report> {
-    let deadline = Instant::now() + ROW_LOG_COMMIT_TIMEOUT;
     let changes = std::mem::take(&mut part.changes.0);
     for piece in changes.chunks(PIECE_BYTES) {
         let (log, number) = (part.log, part.pieces);
         let changes = Bytes(piece.to_vec());
-        let bring = RowLogCommand::Bring { transaction, log, number, changes };
-        let request = Request::Propose(MetadataCommand::RowLog(bring));
-        loop {
-            match log_client::try_ask(&request)? {
-                Ok(Response::Proposed { outcome, .. }) => match outcome {
-                    Outcome::Applied => break,
-                    Outcome::Refused(Refusal::RowLog(why)) => return Err(refused(why)),
-                    other => return Err(unexpected(other)),
-                },
-                Ok(other) => return Err(unexpected(other)),
-                // Sending a piece twice is harmless.
-                Err(RaftError::OutcomeUnknown) if Instant::now() < deadline => {
-                    check_for_interrupts();
-                }
-                Err(error) => return Err(no_majority(error, "write a table with a log")),
-            }
+        match propose(RowLogCommand::Bring { transaction, log, number, changes })? {
+            Outcome::Applied => {}
+            Outcome::Refused(Refusal::RowLog(why)) => return Err(refused(why)),
+            other => return Err(unexpected(other)),
         }
         part.pieces += 1;
     }
@@ -236,47 +220,28 @@ fn take_turn(positions: &[(RowLogId, RowLogPosition)]) -> Result<(), Report> {
     positions.iter().try_for_each(|(log, at)| position::record(*log, *at))
 }
 
-fn append(
-    request: &Request,
-    kind: RowEntryKind,
-) -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
-    let deadline = Instant::now() + ROW_LOG_COMMIT_TIMEOUT;
-    let mut may_be_in = false;
-    loop {
-        let error = match log_client::try_ask(request) {
-            Ok(Ok(Response::Proposed { outcome, .. })) => match outcome {
-                Outcome::RowLog(RowLogAnswer::Accepted { positions }) => return Ok(positions),
-                Outcome::Refused(Refusal::RowLog(refusal)) => {
-                    // Nothing is and nothing will be in the log.
-                    PROPOSAL.set(None);
-                    return Err(refused(refusal));
-                }
-                other => return Err(unexpected(other)),
-            },
-            Ok(Ok(other)) => return Err(unexpected(other)),
-            Ok(Err(error)) => {
-                may_be_in |= matches!(error, RaftError::OutcomeUnknown);
-                no_majority(error, "write a table with a log")
-            }
-            // The metadata worker is restarting, and may have appended the entry.
-            Err(report) => {
-                may_be_in = true;
-                report
-            }
-        };
-        if !may_be_in {
-            // Nothing was appended, and nothing will be.
-            PROPOSAL.set(None);
-            return Err(error);
-        }
-        if Instant::now() > deadline {
+fn append(entry: RowEntry) -> Result<Vec<(RowLogId, RowLogPosition)>, Report> {
+    let kind = entry.kind;
+    let error = match propose(RowLogCommand::Append(entry)) {
+        Ok(Outcome::RowLog(RowLogAnswer::Accepted { positions })) => return Ok(positions),
+        Ok(Outcome::Refused(Refusal::RowLog(refusal))) => refused(refusal),
+        Ok(other) => return Err(unexpected(other)),
+        Err(Unanswered::NotAppended(error)) => error,
+        Err(Unanswered::MayBeAppended(error)) => {
             return match kind {
                 RowEntryKind::Complete => Err(outcome_unknown(&error.message)),
                 RowEntryKind::Intent => Err(error),
             };
         }
-        pause(WaitEvent::RowLog, ROW_LOG_APPEND_RETRY_INTERVAL);
-    }
+    };
+    // Nothing is and nothing will be in the log.
+    PROPOSAL.set(None);
+    Err(error)
+}
+
+fn propose(command: RowLogCommand) -> Result<Outcome, Unanswered> {
+    let explain = |error| no_majority(error, "write a table with a log");
+    log_append::append(MetadataCommand::RowLog(command), explain)
 }
 
 fn outcome_unknown(why: &str) -> Report {
