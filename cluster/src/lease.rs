@@ -24,7 +24,8 @@ pub struct Leases {
 pub struct Directions {
     /// The time since the member last answered a call of this leader.
     pub since_answered: Duration,
-    /// The time since the latest of its last request, this leader's election and its activation.
+    /// The time since the latest of its last request, its activation, this leader's election, and the end of a time with
+    /// too few voters for leases.
     pub since_asked: Duration,
 }
 

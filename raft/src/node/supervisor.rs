@@ -30,6 +30,8 @@ const LONGEST_CALL_INTERVAL: Duration = Duration::from_secs(1);
 struct Watch {
     term: u64,
     since: StdInstant,
+    /// Since when there are enough voters for leases, so that members have to call the leader.
+    calls_due_since: StdInstant,
     /// The token as it was when it last changed, and when that was.
     token: Option<(Token, StdInstant)>,
     /// When a member was last seen to be active: one that has just returned
@@ -223,6 +225,7 @@ async fn supervise_members(member: Arc<Member>, announcer: Arc<Announcer>) {
         let watch = watch.get_or_insert_with(|| Watch {
             term,
             since: now,
+            calls_due_since: now,
             token: None,
             active: HashMap::new(),
         });
@@ -276,6 +279,9 @@ impl Watch {
             commands.push(MetadataCommand::RaiseVersion { to });
         }
         let (leases, voters) = (member.server.limits.leases(), member.voters_wanted());
+        if voters < LEAST_VOTERS {
+            self.calls_due_since = now;
+        }
         for node in metadata.nodes() {
             if node.state != NodeState::Active || node.id == member.identity.node_id {
                 self.active.remove(&node.id);
@@ -293,7 +299,7 @@ impl Watch {
             let answered = member.peers.last_answer_of(node.id).unwrap_or(active_since);
             let directions = Directions {
                 since_answered: pauses.silence(answered, now),
-                since_asked: pauses.silence(asked.max(active_since).max(self.since), now),
+                since_asked: pauses.silence(asked.max(active_since).max(self.calls_due_since), now),
             };
             // If no majority reaches this leader, the fault is its own, and it hands the leadership over.
             let is_cut_off = leases.is_cut_off(silence, directions, voters, metadata.version())

@@ -1,5 +1,7 @@
 //! What happens when nodes go away.
 
+use std::time::{Duration, Instant};
+
 use cluster::metadata::MetadataCommand;
 use cluster::{LogIndex, NodeId};
 use raft::{RaftError, RaftState, Request, Response};
@@ -41,6 +43,24 @@ fn a_leader_that_cannot_be_called_hands_over() {
         eventually("the others accept proposals", || stage.node(number).propose(activate(2)).ok());
     }
     assert_ne!(stage.node(2).status().leader, Some(NodeId(1)));
+}
+
+#[test]
+fn a_member_owes_the_leader_no_calls_for_the_time_before_a_third_voter() {
+    const NODE_TIMEOUT: Duration = Duration::from_secs(4);
+    let stage = Stage::outside(3);
+    stage.net.limits.set_lease(None);
+    stage.net.limits.set_node_timeout(NODE_TIMEOUT);
+    stage.found();
+    stage.join(2);
+    eventually("node 2 is active", || stage.node(2).propose(activate(2)).ok());
+    eventually("node 2 has started", || stage.node(2).confirm().ok());
+    stage.net.mute(2);
+    std::thread::sleep(NODE_TIMEOUT);
+    let before_third = Instant::now();
+    stage.join(3);
+    eventually("node 2 is down", || stage.node(1).metadata().1.is_down(NodeId(2)).then_some(()));
+    assert!(before_third.elapsed() >= NODE_TIMEOUT, "{:?}", before_third.elapsed());
 }
 
 #[test]

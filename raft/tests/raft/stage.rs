@@ -58,6 +58,10 @@ pub struct Net {
     cut_off: Mutex<HashSet<String>>,
     /// Nodes that can call others but cannot be called.
     deaf: Mutex<HashSet<String>>,
+    /// Nodes that can be called but cannot call others.
+    mute: Mutex<HashSet<String>>,
+    /// The settings of all nodes.
+    pub limits: Arc<raft::Limits>,
     /// Nodes whose calls and answers never arrive.
     frozen: Mutex<HashSet<String>>,
     /// The node whose next call hangs, and what that call holds until its connection is given up.
@@ -80,7 +84,8 @@ impl Net {
     fn allows(&self, from: &str, to: &str) -> io::Result<()> {
         let cut_off = self.cut_off.lock().expect("not poisoned");
         let is_deaf = self.deaf.lock().expect("not poisoned").contains(to);
-        if cut_off.contains(from) || cut_off.contains(to) || is_deaf {
+        let is_mute = self.mute.lock().expect("not poisoned").contains(from);
+        if cut_off.contains(from) || cut_off.contains(to) || is_deaf || is_mute {
             return Err(io::Error::new(io::ErrorKind::HostUnreachable, "cut off"));
         }
         Ok(())
@@ -96,6 +101,10 @@ impl Net {
 
     pub fn deafen(&self, node: u32) {
         self.deaf.lock().expect("not poisoned").insert(connstr(node));
+    }
+
+    pub fn mute(&self, node: u32) {
+        self.mute.lock().expect("not poisoned").insert(connstr(node));
     }
 
     /// Lets the next call to a node hang. The result can be upgraded until the caller gives that connection up.
@@ -276,6 +285,7 @@ impl Node {
         }
         let mut config = Config::new(self.dir.clone(), system_identifier, events, Box::new(|| ()));
         config.timing = timing();
+        config.limits = self.net.limits.clone();
         config.snapshot_after = self.snapshot_after;
         config.incarnation = incarnation;
         let incarnations = self.incarnations.clone();
