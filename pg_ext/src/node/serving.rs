@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cluster::NodeId;
 use cluster::lease::Leases;
 use cluster::metadata::{LogVersion, Metadata, Outlook};
 use pg::lists::cells;
@@ -436,14 +437,19 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
         if is_node_session() {
             return Err(not_serving_yet("Its standby has not finished its promotion."));
         }
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "a standby does not serve sharded and replicated tables",
-        )
-        .detail(format!("This server is a standby of node {}.", identity.node_id))
-        .hint("Connect to a node. With several hosts in the connection string, target_session_attrs=read-write finds one."));
+        return Err(refused_by_standby(identity.node_id, "sharded and replicated tables"));
     }
     if is_managed { wait_until_joined().and_then(|()| wait_until_served()) } else { Ok(()) }
+}
+
+/// The error for a client that asks the standby of `node` for `what`.
+pub fn refused_by_standby(node: NodeId, what: &str) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        format!("a standby does not serve {what}"),
+    )
+    .detail(format!("This server is a standby of node {node}."))
+    .hint("Connect to a node. With several hosts in the connection string, target_session_attrs=read-write finds one.")
 }
 
 /// Refuses the tables of a cluster that this server has left: clients that still connect here would

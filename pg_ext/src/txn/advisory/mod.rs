@@ -146,6 +146,9 @@ fn nodes_for(function: &str) -> Result<Option<Nodes>, Report> {
         identity::my_identity()?;
     }
     let nodes = current_nodes()?;
+    if let Some(nodes) = nodes.as_ref().filter(|_| pg::session::is_standby()) {
+        return Err(serving::refused_by_standby(nodes.me, "advisory locks of the cluster"));
+    }
     nodes.as_ref().map(check_enough_are_active).transpose()?;
     Ok(nodes)
 }

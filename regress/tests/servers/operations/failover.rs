@@ -107,8 +107,10 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
             format!("SELECT count(*) FROM shardman.standbys WHERE node_id = {id} AND in_sync");
         eventually("the log notes it", BOUND, || Ok((one.integer(&sql)? == expected).then_some(())))
     };
-    let refused = standby.session()?.failure("SELECT count(*) FROM account")?;
-    ensure!(refused.message().contains("a standby does not serve"), "{refused}");
+    for sql in ["SELECT count(*) FROM account", "SELECT shardman.advisory_lock(1)"] {
+        let refused = standby.session()?.failure(sql)?;
+        ensure!(refused.message().contains("a standby does not serve"), "{refused}");
+    }
 
     // Without it commits wait until the log has noted that they go on alone, even beyond a statement timeout.
     let three = cluster.session(3)?;
