@@ -119,7 +119,10 @@ pub enum AwaitedLock {
     /// A lock of PostgreSQL. Statements on healthy partitions queue up behind the failover.
     Local,
     /// The cluster's DDL lock. Only other schema changes queue up behind the failover.
-    Ddl,
+    Ddl {
+        /// How long the failover has waited for earlier holders. All that are ahead of it in the queue share one grace.
+        for_others: Duration,
+    },
 }
 
 /// What to do with a process whose transaction blocks a failover.
@@ -145,7 +148,7 @@ const CANCEL_GRACE: Duration = Duration::from_secs(2);
 pub fn eviction(lock: AwaitedLock, blocking: Duration, is_cancelable: bool) -> Eviction {
     let grace = match lock {
         AwaitedLock::Local => LOCAL_LOCK_GRACE,
-        AwaitedLock::Ddl => DDL_LOCK_GRACE,
+        AwaitedLock::Ddl { for_others } => DDL_LOCK_GRACE.saturating_sub(for_others),
     };
     match blocking.checked_sub(grace) {
         None => Eviction::Wait,
@@ -258,7 +261,16 @@ mod tests {
         assert_eq!([at(0, true), at(0, false)], [Eviction::Wait; 2]);
         assert_eq!([at(500, true), at(500, false)], [Eviction::Cancel, Eviction::Terminate]);
         assert_eq!(at(3000, true), Eviction::Terminate);
-        assert_eq!(eviction(AwaitedLock::Ddl, Duration::from_secs(1), false), Eviction::Wait);
+    }
+
+    #[test]
+    fn schema_changes_that_are_ahead_of_a_failover_share_one_grace() {
+        let after = |for_others, blocking| {
+            let lock = AwaitedLock::Ddl { for_others: Duration::from_millis(for_others) };
+            eviction(lock, Duration::from_millis(blocking), true)
+        };
+        assert_eq!([after(0, 1999), after(1500, 499)], [Eviction::Wait; 2]);
+        assert_eq!([after(0, 2000), after(1500, 500), after(9000, 0)], [Eviction::Cancel; 3]);
         assert!(2 * LOCAL_LOCK_GRACE < PROMOTION_LOCK_TIMEOUT, "the first attempt can succeed");
     }
 

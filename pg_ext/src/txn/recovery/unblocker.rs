@@ -50,7 +50,7 @@ struct Blocker {
     pid: i32,
     /// The start of its transaction, as text: tells its transactions apart.
     transaction: String,
-    lock: AwaitedLock,
+    has_ddl_lock: bool,
     is_cancelable: bool,
 }
 
@@ -58,6 +58,8 @@ struct Blocker {
 #[derive(Default)]
 pub struct Unblocker {
     first_seen: HashMap<(i32, String), Instant>,
+    /// Since when a failover has been waiting for the DDL lock.
+    ddl_lock_awaited_since: Option<Instant>,
     abandoned: Abandoned,
 }
 
@@ -68,18 +70,27 @@ impl Unblocker {
         free_connections()?;
         if serving() != Serving::Behind && !is_any_failing_over()? {
             self.first_seen.clear();
+            self.ddl_lock_awaited_since = None;
             return Ok(None);
         }
         in_transaction(|| {
             let awaits_ddl_lock = local_metadata()?.failover_awaits_ddl_lock();
+            self.ddl_lock_awaited_since =
+                awaits_ddl_lock.then(|| self.ddl_lock_awaited_since.unwrap_or_else(Instant::now));
             blockers(awaits_ddl_lock)?.into_iter().try_for_each(|blocker| self.evict(blocker))
         })?;
         Ok(Some(FAILOVER_UNBLOCK_INTERVAL))
     }
 
     fn evict(&mut self, blocker: Blocker) -> Result<(), Report> {
-        let Blocker { pid, transaction, lock, is_cancelable } = blocker;
+        let Blocker { pid, transaction, has_ddl_lock, is_cancelable } = blocker;
         let since = self.first_seen.entry((pid, transaction)).or_insert_with(Instant::now);
+        let lock = match self.ddl_lock_awaited_since.filter(|_| has_ddl_lock) {
+            Some(awaited) => {
+                AwaitedLock::Ddl { for_others: since.saturating_duration_since(awaited) }
+            }
+            None => AwaitedLock::Local,
+        };
         match eviction(lock, since.elapsed(), is_cancelable) {
             Eviction::Wait => {}
             Eviction::Cancel => {
@@ -126,11 +137,11 @@ fn blockers(awaits_ddl_lock: bool) -> Result<Vec<Blocker>, Report> {
         &[class.into(), awaits_ddl_lock.into()],
     )?;
     let rows = parse_all::<(i32, Option<String>, bool, Option<bool>)>(&rows)?;
-    let blockers = rows.into_iter().map(|(pid, start, is_ddl_lock, is_cancelable)| Blocker {
+    let blockers = rows.into_iter().map(|(pid, start, has_ddl_lock, is_cancelable)| Blocker {
         pid,
         // The start is not shown if `track_activities` is off.
         transaction: start.unwrap_or_else(|| "unknown".to_owned()),
-        lock: if is_ddl_lock { AwaitedLock::Ddl } else { AwaitedLock::Local },
+        has_ddl_lock,
         is_cancelable: is_cancelable == Some(true),
     });
     Ok(blockers.collect())
