@@ -67,6 +67,11 @@ pub enum StandbyCommand {
         #[serde(default = "first_with_standbys")]
         reads: LogVersion,
     },
+    /// Marks the standby of a node that is down as out of sync, so that the node fails over to its replicas.
+    GiveUp {
+        /// The standby's name.
+        name: String,
+    },
     /// Promotes the standby of a node that is down.
     TakePlace {
         /// The incarnation that the standby will have once it is promoted.
@@ -96,6 +101,14 @@ impl Metadata {
     /// Whether the node fails over to its standby automatically when it is down.
     pub fn has_standby_in_sync(&self, id: NodeId) -> bool {
         self.standbys.get(&id).is_some_and(|standby| standby.is_in_sync)
+    }
+
+    /// Whether the node is down, its standby is free to take its place, and replicas could do so instead.
+    pub fn may_give_up_standby(&self, id: NodeId) -> bool {
+        self.is_down(id)
+            && self.has_standby_in_sync(id)
+            && self.settled_failover_with(id).is_none()
+            && !self.in_sync_replica_nodes(id).is_empty()
     }
 
     pub(super) fn apply_standby(
@@ -133,6 +146,13 @@ impl Metadata {
                 if note > standby.note {
                     (standby.is_in_sync, standby.note, standby.reads) = (is_in_sync, note, reads);
                 }
+            }
+            StandbyCommand::GiveUp { name } => {
+                if !self.may_give_up_standby(id) {
+                    return Err(Refusal::NotInState { id, wanted: NodeState::Down });
+                }
+                let standby = self.standbys.get_mut(&id).filter(|standby| standby.name == name);
+                standby.ok_or(Refusal::NoStandby { id })?.is_in_sync = false;
             }
             StandbyCommand::TakePlace { incarnation, name } => {
                 self.promote_standby(id, incarnation, &name)?
@@ -196,7 +216,7 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::metadata::founded::started;
-    use crate::metadata::{MetadataCommand, StandbyCommand};
+    use crate::metadata::{MetadataCommand, ReplicaCommand, StandbyCommand};
     use crate::restored_server::{Claim, Lack};
 
     const NODE: NodeId = NodeId(1);
@@ -239,6 +259,27 @@ mod tests {
         // Promoted, it is a copy that lacks nothing.
         let claim = Claim { node: NODE, incarnation: Incarnation(20), left: Vec::new() };
         assert_eq!(metadata.apply(MetadataCommand::TakeBack(claim)), Outcome::Applied);
+    }
+
+    #[test]
+    fn a_standby_is_given_up_only_for_the_replicas_of_a_node_that_is_down() {
+        let mut metadata = started();
+        tell(&mut metadata, add("host=two"));
+        tell(&mut metadata, note(1, true));
+        let gives_up = |metadata: &mut Metadata| {
+            tell(metadata, StandbyCommand::GiveUp { name: "s".into() }) == Outcome::Applied
+        };
+        let mut without_replicas = metadata.clone();
+        without_replicas.apply(MetadataCommand::MarkDown { node: NODE });
+        assert!(!gives_up(&mut without_replicas));
+        let in_sync = [NodeId(2)].into();
+        let command = ReplicaCommand::NoteSync { incarnation: Incarnation(10), in_sync, note: 1 };
+        metadata.apply(MetadataCommand::Replicas { node: NODE, command });
+        assert!(!gives_up(&mut metadata), "the node is active");
+        metadata.apply(MetadataCommand::MarkDown { node: NODE });
+        assert!(gives_up(&mut metadata) && metadata.needs_failover(NODE));
+        let behind = Outcome::Refused(Refusal::StandbyBehind { id: NODE });
+        assert_eq!(tell(&mut metadata, promote_standby(20, "s")), behind);
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl MetadataCommand {
             },
             MetadataCommand::Job(_) => LogVersion(1),
             MetadataCommand::Replicas { command: ReplicaCommand::RecordOutcome(_) | ReplicaCommand::LiftFence, .. }
-            | MetadataCommand::Standby { command: StandbyCommand::SetZone { .. }, .. }
+            | MetadataCommand::Standby { command: StandbyCommand::SetZone { .. } | StandbyCommand::GiveUp { .. }, .. }
             | MetadataCommand::SetZone { .. }
             | MetadataCommand::AdvanceEpoch { .. }
             | MetadataCommand::InEpoch(..) => LogVersion(3),

@@ -87,6 +87,13 @@ pub fn plan_failover(survey: &Survey<'_>) -> FailoverPlan {
     FailoverPlan::Promote { target, promotions: partitions.iter().filter_map(promotion).collect() }
 }
 
+/// Whether one of the `candidates` could take over everything from a failed node that has `count` partitions.
+/// `partitions` are those that may have replicas.
+pub fn can_take_all(candidates: &[NodeId], partitions: &[Replicated], count: usize) -> bool {
+    let has_all = |node| partitions.iter().all(|it| it.replicas.contains(node));
+    partitions.len() == count && candidates.iter().any(has_all)
+}
+
 /// Whether a node has a copy of another's commit decisions, the best promotion target last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DecisionCopy {
@@ -261,6 +268,14 @@ mod tests {
         assert_eq!([at(0, true), at(0, false)], [Eviction::Wait; 2]);
         assert_eq!([at(500, true), at(500, false)], [Eviction::Cancel, Eviction::Terminate]);
         assert_eq!(at(3000, true), Eviction::Terminate);
+    }
+
+    #[test]
+    fn only_a_node_with_replicas_of_all_partitions_can_take_all() {
+        let two = partitions(&[(&[1, 2], 2), (&[2], 2)]);
+        assert!(can_take_all(&nodes(&[1, 2]), &two, 2));
+        assert!(!can_take_all(&nodes(&[1]), &two, 2));
+        assert!(!can_take_all(&nodes(&[1, 2]), &two, 3), "a table has no replicas");
     }
 
     #[test]

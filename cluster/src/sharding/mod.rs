@@ -26,8 +26,8 @@ pub use definition::{
 };
 pub use exchange::{Exchange, Kept};
 pub use failover::{
-    AwaitedLock, DecisionCopy, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey, eviction,
-    plan_failover, plan_without_partitions,
+    AwaitedLock, DecisionCopy, Eviction, FailoverPlan, PROMOTION_LOCK_TIMEOUT, Survey,
+    can_take_all, eviction, plan_failover, plan_without_partitions,
 };
 pub use leaf_name::{
     LEAF_SCHEMA, LONGEST_NAME, LeafName, MOVING_SCHEMA, REMOTE_SCHEMA, REPLICA_SCHEMA,

@@ -200,6 +200,11 @@ impl Registry {
         self.groups.values().any(|group| group.nodes.contains(&node))
     }
 
+    /// How many partitions of colocation groups a node owns.
+    pub fn count_partitions(&self, node: NodeId) -> usize {
+        self.groups.values().flat_map(|group| group.nodes.iter()).filter(|it| **it == node).count()
+    }
+
     /// The hashes of a group's partitions; empty if their numbers are the remainders of one modulus.
     pub fn bounds(&self, group: TableId) -> &[Bound] {
         self.bounds.get(&group).map_or(&[], Vec::as_slice)

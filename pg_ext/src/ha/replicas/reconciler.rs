@@ -5,22 +5,27 @@ use std::time::Instant;
 
 use cluster::ddl::DroppedReplicas;
 use cluster::jobs::{JobKind, JobStatus, may_make_replica, room_for_replicas};
-use cluster::metadata::{Metadata, NodeState};
+use cluster::metadata::{
+    LogVersion, Metadata, MetadataCommand, NodeState, Outcome, StandbyCommand,
+};
 use cluster::rebalance::Relocation;
-use cluster::sharding::{Place, Replicated, after_move, depending_on, missing, surplus};
+use cluster::sharding::{
+    Place, Replicated, after_move, can_take_all, depending_on, missing, surplus,
+};
 use cluster::{NodeId, PartitionNumber, TableId};
 use pg::session::current_user;
 use pg::transaction::{catching_errors, in_transaction};
 use pg::{Report, query};
 use pgrx::prelude::*;
+use raft::{Request, Response};
 
 use super::sql::drop_everywhere;
 use crate::catalog::replica_levels::levels;
 use crate::catalog::{ActingAs, registry};
 use crate::jobs::{now, submit_as};
-use crate::node::log_client::local_metadata;
+use crate::node::log_client::{self, local_metadata};
 use crate::node::role::random_hex;
-use crate::node::serving::has_catalog_0_3;
+use crate::node::serving::{all_have, has_catalog_0_3};
 use crate::partitions::lookup::part_name;
 use crate::rpc::observers::{Answers, Observers};
 use crate::schema_change::{has_applied, lock_ddl};
@@ -38,6 +43,8 @@ pub struct Reconciler {
     nodes: Option<Observers>,
     /// What each node had when it last answered.
     known: HashMap<NodeId, (Instant, Vec<LocalReplica>)>,
+    /// Since when each node has been waiting for its standby to take its place, although it has replicas, too.
+    awaited_standbys: HashMap<NodeId, Instant>,
 }
 
 /// What a node says of a replica that it has.
@@ -66,6 +73,7 @@ impl Reconciler {
         if submit_failovers(metadata, me)? {
             return Ok(());
         }
+        self.give_up_lost_standbys(metadata)?;
         let interval = if self.is_busy { RECONCILER_BUSY_INTERVAL } else { RECONCILER_INTERVAL };
         if self.last_check.is_some_and(|last_check| last_check.elapsed() < interval) {
             return Ok(());
@@ -119,6 +127,44 @@ impl Reconciler {
             Err(report) if report.code == PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE => Ok(()),
             other => other,
         }
+    }
+
+    /// Lets a node fail over to its replicas if its standby has not taken its place for `shardman.node_timeout`. Unless
+    /// they can take all its partitions, the standby remains the better hope.
+    fn give_up_lost_standbys(&mut self, metadata: &Metadata) -> Result<(), Report> {
+        self.awaited_standbys.retain(|node, _| metadata.may_give_up_standby(*node));
+        let timeout = settings::node_timeout();
+        for (&node, standby) in metadata.standbys() {
+            if !metadata.may_give_up_standby(node) || timeout.is_zero() || !all_have(LogVersion(3))
+            {
+                continue;
+            }
+            if self.awaited_standbys.entry(node).or_insert_with(Instant::now).elapsed() < timeout
+                || !in_transaction(|| self.can_replicas_take_all(node, metadata))?
+            {
+                continue;
+            }
+            let command = StandbyCommand::GiveUp { name: standby.name.clone() };
+            let request = Request::Propose(MetadataCommand::Standby { node, command });
+            // The log refuses if the standby, the node or another reconciler has been faster.
+            let answer = catching_errors(|| log_client::ask(&request))?;
+            if matches!(answer, Response::Proposed { outcome: Outcome::Applied, .. }) {
+                warning!(
+                    "shardman: the standby of node {node} has not taken its place: replicas are promoted instead"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn can_replicas_take_all(&self, node: NodeId, metadata: &Metadata) -> Result<bool, Report> {
+        let known: Vec<_> = self.known.iter().map(|(node, (_, held))| (*node, &held[..])).collect();
+        let mut own = partitions(levels()?, &known)?;
+        own.retain(|it| it.node == node);
+        let mut candidates = registry()?.active_nodes();
+        candidates.retain(|it| metadata.in_sync_replica_nodes(node).contains(it));
+        Ok(has_applied(metadata.ddl().tail())?
+            && can_take_all(&candidates, &own, registry()?.count_partitions(node)))
     }
 
     fn survey(&mut self, metadata: &Metadata) -> Result<Due, Report> {

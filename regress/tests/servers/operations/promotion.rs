@@ -894,3 +894,22 @@ fn a_failover_frees_connections_on_a_replica_node_that_has_none_left() -> anyhow
     drop(launchers);
     until_failed_over(&two, 3)
 }
+
+#[test]
+fn replicas_are_promoted_if_the_standby_is_lost_with_its_node() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let standby = super::bank::add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let key = keys_on_node(&cluster, T, 3)?[0];
+    one.run(&format!("UPDATE {T} SET v = 1 WHERE id = {key}"))?;
+    // Node 3 must not notice that its standby goes a moment before it.
+    let _keeper = pause_worker(&cluster.superuser(3)?, "keeper")?;
+    standby.stop()?;
+    cluster.on_node("kill", 3)?;
+    until_failed_over(&one, 3)?;
+    ensure_changed(&one, T, &[key])?;
+
+    standby.start()?;
+    restart(&cluster, 3, &one)?;
+    until(&one, "in_sync FROM shardman.standbys WHERE node_id = 3")?;
+    ensure_changed(&cluster.session(3)?, T, &[key])
+}
