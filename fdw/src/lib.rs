@@ -43,8 +43,8 @@ pub use handler::handler;
 pub use images::{ImageReader, ImageWriter, RowDigest, digest};
 pub use modify::{
     ChangedRows, Readers, RemoteWriter, RowChange, Writing, affected_twice, begin_counting,
-    end_counting, has_effects, modified_by_trigger, note_readers_of_copy, process_reports,
-    process_reports_now, within_trigger,
+    end_counting, flush_inserts, has_effects, modified_by_trigger, note_readers_of_copy,
+    process_reports, process_reports_now, within_trigger,
 };
 pub use options::{OPTIONS, validate_options};
 pub use placement::Placement;

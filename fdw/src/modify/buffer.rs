@@ -85,17 +85,28 @@ pub fn unregister(state: *const ModifyState) {
 /// `estate` is that of a running statement, and no reference to one of its
 /// states is alive.
 pub unsafe fn send_all(estate: *mut pg_sys::EState) -> Result<(), Error> {
-    let mine: Vec<Buffering> = BUFFERING.with(|buffering| {
-        let mut buffering = buffering.borrow_mut();
-        let mine = buffering.iter().filter(|h| h.estate == estate).copied().collect();
-        buffering.retain(|h| h.estate != estate);
-        mine
-    });
-    for entry in mine {
-        // SAFETY: a state unregisters itself when it is dropped, and no reference to it is alive.
-        unsafe { (*entry.state).send_buffer()? };
+    // SAFETY: a state unregisters itself when it is dropped, and no reference to it is alive.
+    take_states(estate).into_iter().try_for_each(|state| unsafe { (*state).send_buffer() })
+}
+
+/// Sends the last rows of a statement and waits for the answers, which `ExecutorEnd` would do otherwise.
+///
+/// # Safety
+/// `estate` is that of a statement that has been finished, and no reference to one of its states is alive.
+pub unsafe fn flush_inserts(estate: *mut pg_sys::EState) -> Result<(), Error> {
+    let states = take_states(estate);
+    // SAFETY: a state unregisters itself when it is dropped, and no reference to it is alive.
+    unsafe {
+        states.iter().try_for_each(|state| (**state).send_buffer())?;
+        states.iter().try_for_each(|state| (**state).await_rows())
     }
-    Ok(())
+}
+
+/// Unregisters the states of a statement, and returns them.
+fn take_states(estate: *mut pg_sys::EState) -> Vec<*mut ModifyState> {
+    BUFFERING.with_borrow_mut(|all| {
+        all.extract_if(.., |it| it.estate == estate).map(|it| it.state).collect()
+    })
 }
 
 impl ModifyState {

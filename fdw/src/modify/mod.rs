@@ -30,6 +30,7 @@ mod trigger_depth;
 mod truncate;
 mod update;
 
+pub use buffer::flush_inserts;
 pub use callbacks::{
     batch_insert, batch_size, begin_insert, begin_modify, delete, end_insert, end_modify, insert,
     update,

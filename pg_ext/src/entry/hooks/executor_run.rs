@@ -52,8 +52,8 @@ impl RunHook for Hook {
     }
 }
 
-/// Runs a statement that may be repeated. A write is finished, too, since its AFTER triggers and the checks of its keys
-/// need other nodes. In `ExecutorFinish` it could not be repeated: the portal has read its number of rows by then.
+/// Runs a statement that may be repeated. A write is finished, too, since its AFTER triggers, the checks of its keys and
+/// its last buffered rows need other nodes. Later it could not be repeated: the portal has read its number of rows.
 ///
 /// SAFETY: the statement has been started.
 unsafe fn attempt_whole(run: Run, restart: QueryRestart) {
@@ -62,6 +62,7 @@ unsafe fn attempt_whole(run: Run, restart: QueryRestart) {
         attempt(run);
         if restart.runs_at_once() {
             executor_finish::finish(run.statement);
+            pg::callback(|| fdw::flush_inserts((*run.statement).estate));
         }
     }
 }

@@ -283,3 +283,17 @@ fn changes_of_referenced_rows_wait_until_a_standby_has_replaced_a_node() -> anyh
     };
     after_fault(&cluster, "kill", &[deletes, updates])
 }
+
+#[test]
+fn an_insert_with_buffered_rows_for_a_frozen_node_waits() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let inserts: Client<'_> = &|session, key| {
+        let sql =
+            format!("INSERT INTO {T} SELECT {key} * 1000 + i, 1 FROM generate_series(1, 50) AS i");
+        ensure!(session.answer(&sql)?.counts == [50]);
+        Ok(())
+    };
+    after_fault(&cluster, "pause", &[inserts])?;
+    ensure!(one.integer(&format!("SELECT sum(v) FROM {T}"))? == 100);
+    Ok(())
+}
