@@ -29,6 +29,8 @@ pub(crate) fn bind(dir: &Path) -> io::Result<StdUnixListener> {
     }
     let path = socket_path(dir)?;
     remove_if_present(&path)?;
+    // The socket's name up to release 0.2.0.
+    remove_if_present(&dir.join("worker.sock"))?;
     let listener = StdUnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;

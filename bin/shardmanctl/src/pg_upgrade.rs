@@ -170,12 +170,10 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
         }
     }
     // How the old data directory was made says nothing of the new one.
-    for gone in ["origin", "worker.sock"] {
-        let path = draft.join(gone);
-        if path.exists() {
-            fs::remove_file(&path)
-                .with_context(|| format!("could not remove {}", path.display()))?;
-        }
+    let origin = draft.join("origin");
+    if origin.exists() {
+        fs::remove_file(&origin)
+            .with_context(|| format!("could not remove {}", origin.display()))?;
     }
     let path = draft.join(IDENTITY);
     let identity = fs::read(&path).with_context(|| format!("could not read {}", path.display()))?;

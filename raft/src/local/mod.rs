@@ -16,8 +16,9 @@ pub use request::{Request, Response};
 pub use row_logs_view::{RowLogView, RowLogsView};
 pub use status::{MatchedIndex, RaftState, RaftStatus};
 
-/// The socket's name inside [`crate::Config::dir`].
-pub const SOCKET_NAME: &str = "worker.sock";
+/// The socket's name inside [`crate::Config::dir`]. The prefix makes base backups and pg_rewind skip it; pg_rewind would
+/// fail to read it.
+pub const SOCKET_NAME: &str = "pgsql_tmp.sock";
 
 /// The path by which the socket in `dir` is bound and reached.
 ///

@@ -72,6 +72,25 @@ fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
 }
 
 #[test]
+fn an_old_server_that_has_its_wal_is_rewound_and_can_be_promoted_again() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, admin, old) = (bank(&cluster)?, cluster.superuser(2)?, cluster.superuser(3)?);
+    old.run("ALTER SYSTEM SET wal_keep_size = '1GB'")?;
+    old.run("SELECT pg_reload_conf()")?;
+    let (id, directory) = (cluster.member_id(3)?, old.value("SHOW data_directory")?);
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let switch_over = format!("SELECT shardman.switch_over({id})");
+    admin.run(&switch_over)?;
+    one.run("UPDATE account SET balance = balance + 1")?;
+    cluster.on_node("stop", 3)?;
+    replace(&cluster, &id.to_string(), cluster.port(3), Path::new(&directory))?;
+    ensure!(!Path::new(&format!("{directory}.old")).exists(), "everything was copied");
+    admin.run(&switch_over)?;
+    ensure!(cluster.session(3)?.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1001);
+    Ok(())
+}
+
+#[test]
 fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(3)?;
     bank(&cluster)?;
