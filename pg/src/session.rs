@@ -34,20 +34,6 @@ pub fn is_major_upgrade() -> bool {
     unsafe { pg_sys::IsBinaryUpgrade }
 }
 
-/// Whether this process has been told to terminate, and has not acted on that yet.
-#[allow(unsafe_code)]
-pub fn is_termination_pending() -> bool {
-    // SAFETY: a flag of this process, which a signal handler sets.
-    unsafe { std::ptr::read_volatile(&raw const pg_sys::ProcDiePending) != 0 }
-}
-
-/// Whether the statement has been canceled or has timed out, and this process has not acted on that yet.
-#[allow(unsafe_code)]
-pub fn is_cancel_pending() -> bool {
-    // SAFETY: a flag of this process, which a signal handler sets.
-    unsafe { std::ptr::read_volatile(&raw const pg_sys::QueryCancelPending) != 0 }
-}
-
 /// This process's id.
 #[allow(unsafe_code)]
 pub fn process_id() -> i32 {

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use pg::Error;
 use pg::error::ErrorFields;
-use pg::interrupts::check_for_interrupts;
+use pg::interrupts::{
+    check_for_interrupts, is_cancel_or_termination_pending, is_termination_pending,
+};
 use pgrx::pg_sys;
 
 use super::slot::Slot;
@@ -65,7 +67,6 @@ pub fn resume_cancel(is_commit: bool) {
 impl Slot {
     /// Waits for the answer. A cancel is passed on and the answer waited for,
     /// because only that tells whether the transaction was committed.
-    #[allow(unsafe_code)]
     pub(super) fn await_end(
         self: &Rc<Slot>,
         ticket: Ticket,
@@ -96,10 +97,8 @@ impl Slot {
                     self.lease().map_err(gone)?.connection.give_up(reason);
                     return Err(reason.to_string());
                 }
-                // SAFETY: the flag is a `sig_atomic_t` variable of this process.
                 Stop::Interrupted
-                    if at_termination == AtTermination::Disconnect
-                        && unsafe { pg_sys::ProcDiePending } != 0 =>
+                    if at_termination == AtTermination::Disconnect && is_termination_pending() =>
                 {
                     let (reason, mut session) =
                         ("this session is being terminated", self.lease().map_err(gone)?);
@@ -108,10 +107,7 @@ impl Slot {
                     request_cancel(&key, Instant::now() + CANCEL_TIMEOUT);
                     return Err(reason.to_owned());
                 }
-                // SAFETY: both flags are `sig_atomic_t` variables of this process.
-                Stop::Interrupted
-                    if unsafe { pg_sys::QueryCancelPending | pg_sys::ProcDiePending } != 0 =>
-                {
+                Stop::Interrupted if is_cancel_or_termination_pending() => {
                     is_cancelled = true;
                 }
                 Stop::Interrupted => check_for_interrupts(),

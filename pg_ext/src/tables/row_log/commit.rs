@@ -17,8 +17,9 @@ use cluster::row_log::{
     RowLogPosition, RowPart,
 };
 use cluster::txn::TransactionName;
+use pg::Report;
+use pg::interrupts::is_cancel_or_termination_pending;
 use pg::transaction::Subtransaction;
-use pg::{Report, session};
 use pgrx::PgTryBuilder;
 use pgrx::prelude::*;
 use raft::Request;
@@ -201,7 +202,7 @@ fn take_turn(positions: &[(RowLogId, RowLogPosition)]) -> Result<(), Report> {
         let previous = at.previous();
         while !progress::wait_for(*log, previous, ROW_LOG_INTERRUPT_DELAY) {
             // After the log's decision interrupts are held, so that one does not fail a commit that is about to succeed.
-            if session::is_cancel_pending() || session::is_termination_pending() {
+            if is_cancel_or_termination_pending() {
                 return Err(Report::new(
                     PgSqlErrorCode::ERRCODE_QUERY_CANCELED,
                     format!("canceled while waiting for this node to apply log entry {previous}"),

@@ -8,8 +8,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use cluster::standby_sync::is_ours;
+use pg::interrupts::is_termination_pending;
 use pg::wait::{WaitEvent, wait_until};
-use pg::{Report, compat, session, transaction, wal};
+use pg::{Report, compat, transaction, wal};
 use pgrx::prelude::*;
 
 use super::{catalog_locks, interrupts};
@@ -150,7 +151,7 @@ pub unsafe fn at_transaction(event: pg_sys::XactEvent::Type) {
 /// A node that learns of its failover stops waiting for its followers, so the end of the wait proves nothing there. It
 /// has terminated its clients before, and it gets no lease while their transactions have locks on what has failed over.
 fn may_be_overruled() -> bool {
-    session::is_termination_pending()
+    is_termination_pending()
         && transaction::xid_if_any() != pg_sys::InvalidTransactionId
         && serving::has_lost_lease()
 }
@@ -186,7 +187,7 @@ fn wait_for_lsn(written: pg_sys::XLogRecPtr) -> bool {
     // round, and followers are sent only what is flushed.
     wal::flush(written);
     while !is_safe(written) {
-        if session::is_termination_pending() {
+        if is_termination_pending() {
             return false;
         }
         // SAFETY: interrupts are held, as the wait asks for, and the setting is still in force. The pause is for a wait
