@@ -49,7 +49,7 @@ pub enum RemovalObstacle {
 pub enum Outlook {
     /// No failover is to come: the node cannot fail over, or has done so.
     Settled,
-    /// The node has followers and counts as active: it answers again soon, or is marked down.
+    /// The node has followers and counts as active, or has a new server: it answers soon, or is marked down.
     Undecided,
     /// The node is down, and a follower is taking its place.
     FailingOver,
@@ -58,11 +58,11 @@ pub enum Outlook {
 impl Metadata {
     /// What a statement that cannot reach the node may expect.
     pub fn outlook(&self, id: NodeId) -> Outlook {
-        let is_promoted = self.accepted.contains_key(&id);
+        let is_replaced = self.promoted.contains(&id) || self.accepted.contains_key(&id);
         match self.is_down(id) {
             true if self.is_replaceable(id) || self.is_failing_over(id) => Outlook::FailingOver,
-            // The server that has replaced the node's own accepts connections in a moment.
-            true if is_promoted => Outlook::Undecided,
+            // The server that has replaced the node's own serves in a moment.
+            true if is_replaced => Outlook::Undecided,
             false if self.has_followers(id) => Outlook::Undecided,
             _ => Outlook::Settled,
         }
@@ -199,10 +199,11 @@ impl Metadata {
 
     /// An active node answers for its transactions itself. The outcome of a removed node stays, for
     /// participants that are down.
-    pub(super) fn forget_outcomes_of_active_nodes(&mut self) {
+    pub(super) fn forget_failovers_of_active_nodes(&mut self) {
         let nodes = &self.nodes;
         let is_active = |id| nodes.get(&id).is_some_and(|it| it.state == NodeState::Active);
         self.failover_outcomes.retain(|id, _| !is_active(*id));
+        self.promoted.retain(|id| nodes.contains_key(id) && !is_active(*id));
     }
 }
 

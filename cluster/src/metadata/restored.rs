@@ -163,7 +163,7 @@ pub fn restore(
     for replicas in metadata.replica_nodes.values_mut() {
         replicas.in_sync.retain(|id| is_there(*id));
     }
-    metadata.forget_outcomes_of_active_nodes();
+    metadata.forget_failovers_of_active_nodes();
     metadata.epoch += 1;
     Ok(decided)
 }

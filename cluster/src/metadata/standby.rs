@@ -196,6 +196,7 @@ impl Metadata {
         self.incarnations.insert(id, incarnation);
         self.stopped.remove(&id);
         self.accepted.insert(id, incarnation);
+        self.promoted.insert(id);
         Ok(())
     }
 
@@ -215,8 +216,9 @@ impl Metadata {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ddl_log::DdlCommand;
     use crate::metadata::founded::started;
-    use crate::metadata::{MetadataCommand, ReplicaCommand, StandbyCommand};
+    use crate::metadata::{MetadataCommand, Outlook, ReplicaCommand, StandbyCommand};
     use crate::restored_server::{Claim, Lack};
 
     const NODE: NodeId = NodeId(1);
@@ -259,6 +261,30 @@ mod tests {
         // Promoted, it is a copy that lacks nothing.
         let claim = Claim { node: NODE, incarnation: Incarnation(20), left: Vec::new() };
         assert_eq!(metadata.apply(MetadataCommand::TakeBack(claim)), Outcome::Applied);
+    }
+
+    #[test]
+    fn statements_wait_for_a_promoted_standby_until_it_is_active() {
+        let (mut metadata, incarnation) = (started(), Incarnation(20));
+        tell(&mut metadata, add("host=two"));
+        tell(&mut metadata, note(1, true));
+        metadata.apply(MetadataCommand::MarkDown { node: NODE });
+        tell(&mut metadata, promote_standby(20, "s"));
+        for command in [
+            MetadataCommand::TakeBack(Claim { node: NODE, incarnation, left: Vec::new() }),
+            MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node: NODE, incarnation }),
+        ] {
+            assert_eq!(metadata.apply(command), Outcome::Applied);
+            assert_eq!(metadata.outlook(NODE), Outlook::Undecided);
+        }
+        let position = metadata.ddl().tail().position;
+        metadata.apply(MetadataCommand::ReturnNode {
+            node: NODE,
+            position,
+            follows_outcome: false,
+        });
+        metadata.apply(MetadataCommand::MarkDown { node: NODE });
+        assert_eq!(metadata.outlook(NODE), Outlook::Settled);
     }
 
     #[test]

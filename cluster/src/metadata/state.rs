@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +57,9 @@ pub struct Metadata {
     /// The standby of each node that has one.
     #[serde(default)]
     pub(super) standbys: BTreeMap<NodeId, Standby>,
+    /// The nodes whose standby has taken their place, until they are active again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) promoted: BTreeSet<NodeId>,
     /// The replica nodes of each node.
     #[serde(default)]
     #[serde(rename = "replica_holders")]
@@ -87,6 +90,7 @@ impl Default for Metadata {
             majors: BTreeMap::new(),
             accepted: BTreeMap::new(),
             standbys: BTreeMap::new(),
+            promoted: BTreeSet::new(),
             replica_nodes: BTreeMap::new(),
             failover_outcomes: BTreeMap::new(),
             zones: Zones::default(),
@@ -192,7 +196,7 @@ impl Metadata {
         let before = self.active_nodes();
         let outcome = self.apply_command(command);
         self.epoch += u64::from(self.active_nodes() != before);
-        self.forget_outcomes_of_active_nodes();
+        self.forget_failovers_of_active_nodes();
         for sequence in self.ddl.take_ended() {
             self.sequences.remove(&sequence);
         }

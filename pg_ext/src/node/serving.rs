@@ -28,8 +28,8 @@ use crate::catalog::registry;
 use crate::catalog::relation::{find_catalog, is_leaf_schema};
 use crate::settings;
 use crate::timeouts::{
-    LEASE_WAIT_TIMEOUT, NODE_STARTUP_TIMEOUT, SCHEMA_CATCH_UP_TIMEOUT, SERVING_POLL_INTERVAL,
-    STARTUP_NAMES_TIMEOUT,
+    CATALOG_APPLY_TIMEOUT, LEASE_WAIT_TIMEOUT, NODE_STARTUP_TIMEOUT, SCHEMA_CATCH_UP_TIMEOUT,
+    SERVING_POLL_INTERVAL, STARTUP_NAMES_TIMEOUT,
 };
 
 /// This node's serving state in shared memory; all zeroes at the server's start.
@@ -54,8 +54,9 @@ pub struct ServingState {
     has_standby: AtomicU32,
     /// Whether the log may call a standby, or a node with replicas of this one's partitions, in sync.
     has_follower_in_sync: AtomicU32,
-    /// Whether any node of the cluster can fail over, or is doing so.
-    may_any_fail_over: AtomicU32,
+    /// Until when statements may meet a failover, in milliseconds of [`clock::now`]: [`NEVER`] while any node can fail
+    /// over or is doing so, and 0 if none could yet.
+    failovers_until: AtomicU64,
     /// Until when a lease is expected because the node has asked to be active again, in milliseconds of [`clock::now`].
     returns_until: AtomicU64,
     /// Until when clients are fenced, in milliseconds of [`clock::now`].
@@ -200,13 +201,22 @@ pub fn note_metadata(metadata: &Metadata) {
     state().version.store(metadata.version().0, Ordering::Release);
     let epoch = 2 * metadata.epoch() + u64::from(metadata.is_activation_announced());
     state().epoch.store(epoch, Ordering::Release);
-    let may_fail_over = metadata.nodes().any(|node| metadata.outlook(node.id) != Outlook::Settled);
-    state().may_any_fail_over.store(may_fail_over.into(), Ordering::Release);
+    if metadata.nodes().any(|node| metadata.outlook(node.id) != Outlook::Settled) {
+        state().failovers_until.store(NEVER, Ordering::Release);
+    } else {
+        // The catalogue shows the end of the last failover later than the log.
+        let until = clock::now() + CATALOG_APPLY_TIMEOUT.as_millis() as u64;
+        state().failovers_until.fetch_min(until, Ordering::AcqRel);
+    }
 }
 
-/// Whether any node of the cluster can fail over, or is doing so. Raises nothing.
+/// Whether any node of the cluster can fail over, is doing so, or has just done so. Raises nothing.
 pub fn may_any_fail_over() -> bool {
-    state().may_any_fail_over.load(Ordering::Acquire) != 0
+    match state().failovers_until.load(Ordering::Acquire) {
+        0 => false,
+        NEVER => true,
+        until => clock::now() < until,
+    }
 }
 
 /// The latest epoch that this server knows, and whether an activation is announced in it.
