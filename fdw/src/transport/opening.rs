@@ -19,7 +19,7 @@ use postgres_protocol::message::frontend;
 use tls::{Binding, ClientConfig, Way};
 
 use super::negotiation::{Negotiated, Negotiation};
-use super::outage::{CHECK_INTERVAL, Outage, Peer};
+use super::outage::{CHECK_INTERVAL, Outage, Peer, grace};
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Connection, Interrupts, Stop};
@@ -75,7 +75,9 @@ pub struct Opening {
     left: Vec<(Address, Way)>,
     attempt: Option<Attempt>,
     last_failure: Option<String>,
-    peer: Option<Peer>,
+    begun: Instant,
+    /// The latest outage of [`Parameters::node`] at that time.
+    outage: Outage,
 }
 
 struct Attempt {
@@ -121,8 +123,8 @@ impl Opening {
         let encrypts = left.iter().any(|(_, way)| *way != Way::Plain);
         let client = encrypts.then(|| parameters.tls.client()).transpose();
         let client = client.map_err(std::io::Error::other)?;
-        let peer = parameters.node.map(|node| Peer { node, survived: Outage::of(node).number });
-        Ok(Opening { parameters, client, left, attempt: None, last_failure: None, peer })
+        let (begun, outage) = (Instant::now(), parameters.node.map_or(Outage::NONE, Outage::of));
+        Ok(Opening { parameters, client, left, attempt: None, last_failure: None, begun, outage })
     }
 
     /// Goes on until connected, failed or interrupted.
@@ -165,8 +167,8 @@ impl Opening {
                     return Ok(Some(connection));
                 }
                 // A frozen server's machine accepts the connection.
-                Ok(false) if self.peer.is_some_and(|peer| peer.is_lost(Outage::of(peer.node))) => {
-                    self.fail(attempt, Stop::Lost("the node is marked down".into()));
+                Ok(false) if let Some(reason) = self.reason_to_give_up() => {
+                    self.fail(attempt, Stop::Lost(reason.into()));
                 }
                 Ok(false) if Instant::now() < attempt.deadline => {
                     self.attempt = Some(attempt);
@@ -194,6 +196,17 @@ impl Opening {
                 }
             }
         }
+    }
+
+    fn reason_to_give_up(&self) -> Option<&'static str> {
+        let node = self.parameters.node?;
+        let (peer, latest) = (Peer { node, survived: self.outage.number }, Outage::of(node));
+        if peer.is_lost(latest) {
+            return Some("the node is marked down");
+        }
+        let is_late = || self.begun.elapsed() > grace(self.parameters.silence);
+        (self.outage.has_ended(latest) && is_late())
+            .then_some("the node was down when it was called")
     }
 
     /// What has to happen before [`Opening::poll`] is called again, and when it is to be called at the latest.

@@ -9,6 +9,11 @@ use cluster::NodeId;
 /// reaches a frozen node.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a node that is down may take to answer, given the longest silence of any other. It may be catching up.
+pub fn grace(longest_silence: Duration) -> Duration {
+    longest_silence / 8
+}
+
 /// A time in which a node was marked as down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outage {
@@ -40,6 +45,11 @@ pub fn learn_outages_from(latest: fn(NodeId) -> Outage) {
 impl Outage {
     /// The value for a node that has never been down.
     pub const NONE: Outage = Outage { number: 0, phase: Phase::Over };
+
+    /// Whether the node was down when it was in this state, and is active now. It may have a new server at another address.
+    pub fn has_ended(self, latest: Outage) -> bool {
+        self.phase != Phase::Over && latest.phase == Phase::Over
+    }
 
     /// The latest outage of a node.
     pub fn of(node: NodeId) -> Outage {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use cluster::NodeId;
 use pg::compat;
 
-use super::outage::{CHECK_INTERVAL, Outage, Peer, Phase};
+use super::outage::{CHECK_INTERVAL, Outage, Peer, Phase, grace};
 
 /// The most sockets that are watched; any others are left to the kernel.
 const MAX_SOCKETS: usize = 64;
@@ -53,7 +53,7 @@ pub fn watch_node(socket: RawFd, longest: Duration, peer: Option<Peer>) {
         NODES[free].store(peer.map_or(0, |peer| peer.node.0), Ordering::Relaxed);
         SURVIVED[free].store(peer.map_or(0, |peer| peer.survived), Ordering::Relaxed);
         let was_down = peer.is_some_and(|peer| Outage::of(peer.node).phase == Phase::Down);
-        let grace = if was_down { (longest / 8).div_duration_f32(CHECK_INTERVAL) } else { 0.0 };
+        let grace = if was_down { grace(longest).div_duration_f32(CHECK_INTERVAL) } else { 0.0 };
         GRACE[free].store(grace as u32, Ordering::Relaxed);
         SOCKETS[free].store(socket, Ordering::Release);
     }

@@ -443,3 +443,28 @@ fn statements_that_meet_a_planned_promotion_run_again() -> anyhow::Result<()> {
     clients.into_iter().try_for_each(|client| client.join().expect("no panic"))?;
     ensure_changed(&one, T, &keys[..2])
 }
+
+#[test]
+fn a_connection_to_a_frozen_server_is_given_up_when_its_standby_serves() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
+    let promoter = pause_worker(&standby.superuser()?, "keeper")?;
+    cluster.on_node("pause", 3)?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    one.run("SET shardman.failover_wait = 0")?;
+    let client = one.value("SELECT pg_backend_pid()")?;
+    let reader = std::thread::spawn(move || one.failure(&format!("SELECT count(*) FROM {T}")));
+    until(
+        &admin,
+        &format!("wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = {client}"),
+    )?;
+    // The timeout of the attempt must not pass on a slow machine.
+    let backend = PausedProcess::stop(&client)?;
+    drop(promoter);
+    until(&admin, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
+    drop(backend);
+    let failure = reader.join().expect("no panic")?;
+    ensure!(failure.detail().is_some_and(|it| it.contains("was down")), "{failure:?}");
+    Ok(())
+}
