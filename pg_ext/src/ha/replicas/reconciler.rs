@@ -132,16 +132,20 @@ impl Reconciler {
     /// Lets a node fail over to its replicas if its standby has not taken its place for `shardman.node_timeout`. Unless
     /// they can take all its partitions, the standby remains the better hope.
     fn give_up_lost_standbys(&mut self, metadata: &Metadata) -> Result<(), Report> {
-        self.awaited_standbys.retain(|node, _| metadata.may_give_up_standby(*node));
         let timeout = settings::node_timeout();
-        for (&node, standby) in metadata.standbys() {
-            if !metadata.may_give_up_standby(node) || timeout.is_zero() || !all_have(LogVersion(3))
-            {
+        if timeout.is_zero() || !all_have(LogVersion(3)) {
+            return Ok(());
+        }
+        self.awaited_standbys.retain(|node, _| metadata.may_give_up_standby(*node));
+        let awaited =
+            metadata.standbys().iter().filter(|(of, _)| metadata.may_give_up_standby(**of));
+        for (&node, standby) in awaited {
+            if self.awaited_standbys.entry(node).or_insert_with(Instant::now).elapsed() < timeout {
                 continue;
             }
-            if self.awaited_standbys.entry(node).or_insert_with(Instant::now).elapsed() < timeout
-                || !in_transaction(|| self.can_replicas_take_all(node, metadata))?
-            {
+            if !in_transaction(|| self.can_replicas_take_all(node, metadata))? {
+                // The next check is after another timeout.
+                self.awaited_standbys.remove(&node);
                 continue;
             }
             let command = StandbyCommand::GiveUp { name: standby.name.clone() };
