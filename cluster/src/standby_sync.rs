@@ -66,6 +66,12 @@ impl Follower<'_> {
     }
 }
 
+/// Whether commits are to wait for a node's standby. One that got in sync while its node is marked down would be promoted,
+/// although the node is about to return.
+pub fn is_standby_wanted(is_in_sync: bool, is_node_active: bool) -> bool {
+    is_in_sync || is_node_active
+}
+
 /// Whether a follower may be told that commits wait for it a moment longer.
 pub fn may_be_leased(names: &str, follower: &Follower) -> bool {
     let is_named = names_in(names).is_some_and(|names| names.iter().any(|it| it == follower.name));

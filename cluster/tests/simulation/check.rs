@@ -24,6 +24,7 @@ pub struct History {
     /// How often a follower has settled the transactions of a node without partitions.
     pub without_partitions: u64,
     pub promoted_standbys: u64,
+    pub given_up_standbys: u64,
     pub moves: u64,
     pub old_copies: u64,
 }
@@ -59,6 +60,7 @@ pub struct Summary {
     /// Failovers of nodes without partitions.
     pub without_partitions: u64,
     pub promoted_standbys: u64,
+    pub given_up_standbys: u64,
     pub moves: u64,
     pub old_copies: u64,
 }
@@ -72,6 +74,7 @@ impl Sum for Summary {
             lost_disks: sum.lost_disks + it.lost_disks,
             without_partitions: sum.without_partitions + it.without_partitions,
             promoted_standbys: sum.promoted_standbys + it.promoted_standbys,
+            given_up_standbys: sum.given_up_standbys + it.given_up_standbys,
             moves: sum.moves + it.moves,
             old_copies: sum.old_copies + it.old_copies,
         })
@@ -126,6 +129,7 @@ pub fn verdict(world: &World, trouble: Option<String>) -> Result<Summary, String
         lost_disks,
         without_partitions: history.without_partitions,
         promoted_standbys: history.promoted_standbys,
+        given_up_standbys: history.given_up_standbys,
         ..Summary::default()
     };
     for (row, (partitions, result)) in history.transactions.iter().enumerate() {

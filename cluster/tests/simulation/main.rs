@@ -85,7 +85,7 @@ fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
     // A simulation in which nothing happens proves nothing.
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
     assert!(all.without_partitions > 0 && all.promoted_standbys > 0 && all.moves > 0);
-    assert!(all.old_copies > 0);
+    assert!(all.old_copies > 0 && all.given_up_standbys > 0);
 }
 
 #[test]

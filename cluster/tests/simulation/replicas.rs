@@ -23,7 +23,7 @@ pub fn number(partition: Partition) -> PartitionNumber {
 
 impl Process {
     /// The partitions of a node, with no replicas listed.
-    fn replicated(&self, node: NodeId) -> Vec<Replicated> {
+    pub fn replicated(&self, node: NodeId) -> Vec<Replicated> {
         let schema = self.again().schema;
         let own = schema.placement.iter().enumerate().filter(|(_, owner)| **owner == node);
         let (group, wanted) = (GROUP, self.world.replicas);
@@ -79,7 +79,7 @@ impl Process {
         }
     }
 
-    fn held_of(&self, source: NodeId) -> Vec<Replica> {
+    pub fn held_of(&self, source: NodeId) -> Vec<Replica> {
         let node = self.node();
         let held = node.disk.replicas.get(&source).into_iter().flat_map(|it| it.tables.rows.keys());
         let held = held.filter(|it| node.disk.tables.schema.placement[**it] == source);

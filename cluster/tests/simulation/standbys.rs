@@ -7,7 +7,8 @@ use std::rc::Rc;
 
 use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, StandbyCommand};
-use cluster::recovery::{Candidate, ask_for_place};
+use cluster::recovery::{Candidate, Log, ask_for_place};
+use cluster::sharding::can_take_all;
 use cluster::txn::Incarnation;
 
 use crate::executor::Time;
@@ -38,6 +39,27 @@ pub fn add(world: &Rc<World>, node: NodeId) {
         owned.executor.sleep(owned.executor.within(0..LONGEST_PROMOTION)).await;
         promote(&owned, node, standby.has_inherited);
     });
+}
+
+/// Gives up the standby of a node that is down if its replicas can take all its partitions, as a reconciler does.
+pub async fn give_up(mut process: Process) -> Result<(), Error> {
+    let (world, catalog) = (process.world.clone(), process.catalog.clone());
+    for &node in world.ids.iter().filter(|id| catalog.metadata.may_give_up_standby(**id)) {
+        let mut candidates = catalog.metadata.in_sync_replica_nodes(node);
+        candidates.retain(|it| catalog.is_active(*it));
+        let mut own = process.replicated(node);
+        for candidate in &candidates {
+            let held = Process::new(&world, *candidate).held_of(node);
+            let copied = own.iter_mut().filter(|it| held.contains(&(it.group, it.partition)));
+            copied.for_each(|it| it.replicas.push(*candidate));
+        }
+        if can_take_all(&candidates, &own, own.len()) {
+            let command = StandbyCommand::GiveUp { name: STANDBY.to_string() };
+            process.propose(MetadataCommand::Standby { node, command }).await?;
+            world.history.borrow_mut().given_up_standbys += 1;
+        }
+    }
+    Ok(())
 }
 
 /// The node through which a standby reaches the log. They share their network.
@@ -88,7 +110,11 @@ impl Candidate for Standby<'_> {
 
     async fn may_take_place(&mut self) -> Result<bool, Error> {
         let latest = self.world.latest();
-        Ok(!latest.is_active(self.node) && latest.metadata.has_standby_in_sync(self.node))
+        let is_lost =
+            self.world.has_lost_standbys && latest.metadata.may_give_up_standby(self.node);
+        Ok(!latest.is_active(self.node)
+            && latest.metadata.has_standby_in_sync(self.node)
+            && !is_lost)
     }
 
     async fn take_place(&mut self, incarnation: Incarnation) -> Result<bool, Error> {

@@ -9,12 +9,12 @@ use cluster::ddl_log::DdlCommand;
 use cluster::metadata::{LogVersion, MetadataCommand, ReplicaCommand, StandbyCommand};
 use cluster::recovery::{Log, fail_over, prepare_return, recover};
 use cluster::sharding::with_former_followers;
-use cluster::standby_sync::{Step, names_for};
+use cluster::standby_sync::{Step, is_standby_wanted, names_for};
 use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
 
 use crate::executor::Time;
 use crate::process::{Error, Process};
-use crate::standbys::STANDBY;
+use crate::standbys::{self, STANDBY};
 use crate::world::{LEASES, Safeguard, World};
 use crate::{clients, replicas, schema};
 
@@ -46,6 +46,9 @@ pub fn start(world: &Rc<World>, id: NodeId) {
     process.clone().spawn(supervise);
     process.clone().spawn(replicas::receive);
     process.clone().spawn(replicas::rebuild);
+    if world.has_lost_standbys {
+        repeat(TICK, |it| Box::pin(standbys::give_up(it)));
+    }
     if world.has_schema_changes {
         process.clone().spawn(clients::administer);
     }
@@ -194,8 +197,12 @@ fn lease(process: &Process) -> Lease {
 
 fn next_step(supervisor: &mut Supervisor, process: &Process, in_sync: &[NodeId]) -> Step {
     let for_decisions = with_former_followers(&process.decision_followers(), in_sync);
-    let is_kept = |id: &NodeId| *id == STANDBY || for_decisions.contains(id);
     let applied = process.applied();
+    let is_active = applied.is_active(process.id) && lease(process) == Lease::Held;
+    let is_kept = |id: &NodeId| match *id {
+        STANDBY => is_standby_wanted(in_sync.contains(id), is_active),
+        _ => for_decisions.contains(id),
+    };
     let (now, node) = (process.now(), process.node());
     let ids = node.disk.streams.keys().chain(in_sync);
     let names: BTreeMap<_, _> = ids.map(|id| (*id, id.to_string())).collect();

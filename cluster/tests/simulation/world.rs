@@ -110,6 +110,8 @@ pub struct World {
     pub replicas: u16,
     /// Whether partitions are moved and the table is altered beside the clients' transactions.
     pub has_schema_changes: bool,
+    /// Whether standbys fail to take their nodes' places where replicas may do so.
+    pub has_lost_standbys: bool,
     pub raft: RefCell<Raft>,
     pub faults: RefCell<Faults>,
     pub history: RefCell<History>,
@@ -147,6 +149,7 @@ impl World {
             replicas: executor.within(1..3) as u16,
             has_schema_changes: left_out
                 .map_or(executor.one_in(2), Safeguard::needs_schema_changes),
+            has_lost_standbys: seed % 7 == 1,
             raft: RefCell::new(raft),
             faults: RefCell::default(),
             history: RefCell::default(),

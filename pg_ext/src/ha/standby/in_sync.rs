@@ -8,7 +8,7 @@ use cluster::NodeId;
 use cluster::metadata::{
     LogVersion, MetadataCommand, Outcome, ReplicaCommand, ReplicaNodes, Standby, StandbyCommand,
 };
-use cluster::standby_sync::{Step, may_be_leased};
+use cluster::standby_sync::{Step, is_standby_wanted, may_be_leased};
 use cluster::supervisor::{Lease, Listed, Precaution, Supervisor};
 use fdw::Phase;
 use pg::transaction::in_transaction;
@@ -60,6 +60,8 @@ impl Default for FollowerMonitor {
 
 /// What the log knows of this node's followers.
 struct Known {
+    /// Whether this node is sure that it is not marked down.
+    is_active: bool,
     standby: Option<Standby>,
     replica_nodes: ReplicaNodes,
     /// The names of the streams to replica nodes, and whether commits should wait for each.
@@ -69,8 +71,9 @@ struct Known {
 impl Known {
     /// Each follower's name, whether commits should wait for it, and whether the log has it as in sync.
     fn followers(&self) -> Vec<(&str, bool, bool)> {
-        let standby = self.standby.iter();
-        let standby = standby.map(|standby| (standby.name.as_str(), true, standby.is_in_sync));
+        let standby = self.standby.iter().map(|it| {
+            (it.name.as_str(), is_standby_wanted(it.is_in_sync, self.is_active), it.is_in_sync)
+        });
         let is_in_sync = |name: &str| {
             replica_node_of(name).is_some_and(|it| self.replica_nodes.in_sync.contains(&it))
         };
@@ -286,7 +289,10 @@ fn known(me: NodeId) -> Result<Option<Known>, Report> {
             streams.push((name_of(*replica_node, 0), false));
         }
     }
-    Ok(Some(Known { standby, replica_nodes, streams }))
+    let is_active = serving::is_confirmed()
+        && !serving::has_lost_lease()
+        && outages::latest(me).phase == Phase::Over;
+    Ok(Some(Known { is_active, standby, replica_nodes, streams }))
 }
 
 /// Adds the state of replication to a follower, which has none unless exactly one server of its name is streaming.

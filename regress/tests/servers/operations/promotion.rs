@@ -901,6 +901,8 @@ fn replicas_are_promoted_if_the_standby_is_lost_with_its_node() -> anyhow::Resul
     let standby = super::bank::add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
     let key = keys_on_node(&cluster, T, 3)?[0];
     one.run(&format!("UPDATE {T} SET v = 1 WHERE id = {key}"))?;
+    // The failpoint below is in the return of a node that has copies.
+    one.run("CREATE TABLE copied (id int PRIMARY KEY) WITH (replicated)")?;
     // Node 3 must not notice that its standby goes a moment before it.
     let _keeper = pause_worker(&cluster.superuser(3)?, "keeper")?;
     standby.stop()?;
@@ -908,8 +910,18 @@ fn replicas_are_promoted_if_the_standby_is_lost_with_its_node() -> anyhow::Resul
     until_failed_over(&one, 3)?;
     ensure_changed(&one, T, &[key])?;
 
+    // The standby is not promoted while the node returns.
+    let activation = regress::Failpoint::arm(&cluster, "activation")?;
     standby.start()?;
-    restart(&cluster, 3, &one)?;
+    cluster.on_node("start", 3)?;
+    let returning = activation.reached()?;
+    until(&standby.superuser()?, "status = 'streaming' FROM pg_stat_wal_receiver")?;
+    for _ in 0..10 {
+        ensure!(one.integer("SELECT count(*) FROM shardman.standbys WHERE NOT in_sync")? == 1);
+        regress::Failpoint::arm(&cluster, "followers-of-3")?.reached()?;
+    }
+    drop(returning);
+    until(&one, "state = 'active' FROM shardman.nodes WHERE id = 3")?;
     until(&one, "in_sync FROM shardman.standbys WHERE node_id = 3")?;
     ensure_changed(&cluster.session(3)?, T, &[key])
 }
