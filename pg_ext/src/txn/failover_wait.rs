@@ -99,16 +99,18 @@ impl Cause {
 }
 
 /// The error for a statement that needs a node which the catalogue has as down, but not for long.
-pub fn failing_over(node_name: &str) -> Report {
+pub fn failing_over(node: NodeId) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        format!("node \"{node_name}\" is failing over or returning"),
+        format!("node {node} is failing over or returning"),
     )
-    .hint("Retry the transaction.")
+    .hint(
+        "Retry the transaction, or use another node. shardman.nodes shows the state of all nodes.",
+    )
 }
 
 fn is_about_failover(message: &[u8]) -> bool {
-    message.ends_with(b"\" is failing over or returning")
+    message.starts_with(b"node ") && message.ends_with(b" is failing over or returning")
 }
 
 /// Runs `work`, and returns its error if waiting may cure that and the client would not notice a rollback.

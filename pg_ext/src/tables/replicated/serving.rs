@@ -31,12 +31,7 @@ pub fn is_this_node_down() -> bool {
 
 /// The error for a statement that needs the copies of a node that is down.
 pub fn not_up_to_date(node: NodeId) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("the replicated tables of node {node} are not up to date"),
-    )
-    .detail("The metadata log has the node as down: it may have missed writes.")
-    .hint("It catches up by itself; retry, or use another node. shardman.nodes shows the state of all nodes.")
+    failing_over(node).detail("It is marked down, and its replicated tables may lack changes.")
 }
 
 /// Whether a member is marked down.
@@ -54,7 +49,7 @@ pub fn check_referrers(rel: pg_sys::Oid) -> Result<(), Report> {
     }
     let table = printed_name(rel);
     if !outages::is_lasting(down.id) {
-        return Err(failing_over(&down.name)
+        return Err(failing_over(down.id)
             .detail(format!("Its rows that reference table {table} cannot be checked yet.")));
     }
     Err(Report::new(

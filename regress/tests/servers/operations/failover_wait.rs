@@ -468,3 +468,30 @@ fn a_connection_to_a_frozen_server_is_given_up_when_its_standby_serves() -> anyh
     ensure!(failure.detail().is_some_and(|it| it.contains("was down")), "{failure:?}");
     Ok(())
 }
+
+#[test]
+fn statements_wait_for_the_replicated_tables_of_a_promoted_standby() -> anyhow::Result<()> {
+    let cluster = cluster_without_replicas()?;
+    let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
+    one.run(
+        "CREATE TABLE kind (v int PRIMARY KEY) WITH (replicated); INSERT INTO kind VALUES (0)",
+    )?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let activation = regress::Failpoint::arm(&cluster, "activation")?;
+    cluster.on_node("kill", 3)?;
+    let returning = activation.reached()?;
+    let join = format!("SELECT count(*) FROM {T} JOIN kind USING (v)");
+    one.run("SET shardman.failover_wait = 0")?;
+    let refused = one.failure(&join)?;
+    ensure!(refused.code().code() == "40001", "{refused}");
+    one.run(PATIENT)?;
+    let client = one.value("SELECT pg_backend_pid()")?;
+    let reader = std::thread::spawn(move || one.integer(&join));
+    until(
+        &admin,
+        &format!("wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = {client}"),
+    )?;
+    drop(returning);
+    ensure!(reader.join().expect("no panic")? == 100);
+    Ok(())
+}
