@@ -70,7 +70,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
             pg::callback(|| Ok(statement_snapshot::before_checks(statement)?));
         }
         if is_run && pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
-            pg::callback(|| Ok(in_doubt::before_reading(statement)?));
+            pg::callback(|| {
+                in_doubt::before_reading(statement).or_else(|it| or_postpone(it.into()))
+            });
         }
         if is_run && pg_sys::ParallelWorkerNumber < 0 && may_be_old(statement) {
             pg::callback(|| Ok(check_snapshot(statement)?));

@@ -7,7 +7,7 @@ use regress::{Failpoint, PausedProcess, Session, TestCluster, eventually, keys_o
 
 use super::bank::{BOUND, add_standby, grows_by};
 use super::lost_disk::have_replicas;
-use super::promotion::{T, cluster_of, ensure_changed};
+use super::promotion::{T, cluster_of, ensure_changed, kill_during_commits};
 use crate::waiting::{code_of, pause_worker, until};
 
 /// Longer than any failover on a busy machine.
@@ -477,7 +477,7 @@ fn statements_wait_for_the_replicated_tables_of_a_promoted_standby() -> anyhow::
         "CREATE TABLE kind (v int PRIMARY KEY) WITH (replicated); INSERT INTO kind VALUES (0)",
     )?;
     let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
-    let activation = regress::Failpoint::arm(&cluster, "activation")?;
+    let activation = Failpoint::arm(&cluster, "activation")?;
     cluster.on_node("kill", 3)?;
     let returning = activation.reached()?;
     let join = format!("SELECT count(*) FROM {T} JOIN kind USING (v)");
@@ -493,5 +493,29 @@ fn statements_wait_for_the_replicated_tables_of_a_promoted_standby() -> anyhow::
     )?;
     drop(returning);
     ensure!(reader.join().expect("no panic")? == 100);
+    Ok(())
+}
+
+#[test]
+fn a_read_of_rows_in_doubt_waits_for_the_failover_of_their_coordinator() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let (admin, two) = (cluster.superuser(2)?, cluster.session(2)?);
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 2)?);
+    let fenced = Failpoint::arm(&cluster, "failover-fenced")?;
+    kill_during_commits(&cluster, 3, &[(T, own[0]), (T, other[0])], &[(T, own[1]), (T, other[1])])?;
+    let driver = fenced.reached()?;
+    two.run(PATIENT)?;
+    let (client, key) = (two.value("SELECT pg_backend_pid()")?, other[0]);
+    let reader = std::thread::spawn(move || value_of(&two, key));
+    let waits_in = |kind: &str| {
+        until(
+            &admin,
+            &format!("wait_event_type = '{kind}' FROM pg_stat_activity WHERE pid = {client}"),
+        )
+    };
+    waits_in("Lock")?;
+    waits_in("Extension")?;
+    drop(driver);
+    ensure!(reader.join().expect("no panic")? == 1);
     Ok(())
 }
