@@ -470,15 +470,18 @@ fn a_connection_to_a_frozen_server_is_given_up_when_its_standby_serves() -> anyh
 }
 
 #[test]
-fn statements_wait_for_the_replicated_tables_of_a_promoted_standby() -> anyhow::Result<()> {
+fn statements_wait_for_the_replicated_tables_of_a_returning_node() -> anyhow::Result<()> {
     let cluster = cluster_without_replicas()?;
     let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
     one.run(
         "CREATE TABLE kind (v int PRIMARY KEY) WITH (replicated); INSERT INTO kind VALUES (0)",
     )?;
-    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    // Statements wait only in a cluster in which some node can fail over.
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(2), 4)?;
     let activation = Failpoint::arm(&cluster, "activation")?;
     cluster.on_node("kill", 3)?;
+    until(&admin, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    cluster.on_node("start", 3)?;
     let returning = activation.reached()?;
     let join = format!("SELECT count(*) FROM {T} JOIN kind USING (v)");
     one.run("SET shardman.failover_wait = 0")?;
