@@ -35,8 +35,8 @@ const REPEATABLE_FUNCTIONS: [&str; 16] = [
     "uuidv7",
 ];
 
-/// The extension's volatile functions that it puts into users' statements, and whose work ends with the transaction.
-const OWN_REPEATABLE_FUNCTIONS: [&str; 17] = [
+/// The extension's volatile functions that users' statements call, and whose work ends with the transaction.
+const OWN_REPEATABLE_FUNCTIONS: [&str; 18] = [
     "arbitrate",
     "before_update",
     "begin_exchange",
@@ -53,6 +53,7 @@ const OWN_REPEATABLE_FUNCTIONS: [&str; 17] = [
     "row_is_allowed",
     "scatter_row",
     "scattered",
+    "take_advisory_lock",
     "take_conflict",
 ];
 

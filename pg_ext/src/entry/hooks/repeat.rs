@@ -40,7 +40,10 @@ pub unsafe fn repeat<R: Restart>(
                 }
                 // The lookups have taken a snapshot, for which a promotion would wait.
                 pg::syscache::invalidate_catalog_snapshot();
-                Ok(wait.until_next_attempt(cause, &lost))
+                let may_go_on = wait.until_next_attempt(cause, &lost);
+                // The transaction began before the wait, and a statement that locks no table would keep its caches.
+                pg::syscache::accept_invalidations();
+                Ok(may_go_on)
             });
             if !may_go_on {
                 raw::ReThrowError(error);

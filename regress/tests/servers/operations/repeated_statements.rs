@@ -297,3 +297,18 @@ fn an_insert_with_buffered_rows_for_a_frozen_node_waits() -> anyhow::Result<()> 
     ensure!(one.integer(&format!("SELECT sum(v) FROM {T}"))? == 100);
     Ok(())
 }
+
+#[test]
+fn an_advisory_lock_of_a_transaction_waits_for_a_failover() -> anyhow::Result<()> {
+    let (cluster, _) = cluster_of(3)?;
+    let locks: Client<'_> = &|session, key| {
+        session.run(&format!("BEGIN; SELECT shardman.advisory_xact_lock({key})"))?;
+        let (other, tries) =
+            (cluster.session(1)?, format!("SELECT shardman.try_advisory_xact_lock({key})"));
+        ensure!(other.value(&tries)? == "f");
+        session.run("COMMIT")?;
+        ensure!(other.value(&tries)? == "t");
+        Ok(())
+    };
+    after_fault(&cluster, "kill", &[locks])
+}
