@@ -9,6 +9,7 @@ use postgres_protocol::message::frontend;
 use tls::{Mode, Options, Way};
 
 use super::negotiation::Negotiation;
+use super::outage::{CHECK_INTERVAL, Outage, Peer};
 use super::stream::Stream;
 use super::wait::{Readiness, WaitSet};
 use super::{Address, Interrupts, Stop};
@@ -28,6 +29,8 @@ pub struct CancelKey {
     pub process_id: i32,
     /// The secret key from BackendKeyData.
     pub secret_key: i32,
+    /// The server's node, if waits for it are to end when that is marked down.
+    pub peer: Option<Peer>,
 }
 
 /// Asks the server to cancel what a session runs. Returns when the server has accepted the request and closed the
@@ -63,8 +66,19 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
     let lost = |e: io::Error| Stop::Lost(e.to_string());
     let mut stream = Stream::connect(&key.address).map_err(lost)?;
     // Dropped before the stream: declared later.
-    let mut wait = WaitSet::new(stream.raw_fd(), Readiness::Write);
-    wait.wait(WaitEvent::RemoteCancel, Readiness::Write, Some(deadline), Interrupts::Ignore)?;
+    let mut set = WaitSet::new(stream.raw_fd(), Readiness::Write);
+    let mut wait = |readiness| loop {
+        let until = deadline.min(Instant::now() + CHECK_INTERVAL);
+        match set.wait(WaitEvent::RemoteCancel, readiness, Some(until), Interrupts::Ignore) {
+            // A frozen server takes no request, and its failover may need the locks of the canceled transaction.
+            Err(Stop::TimedOut) if key.peer.is_some_and(|it| it.is_lost(Outage::of(it.node))) => {
+                return Err(Stop::Lost("the node is marked down".into()));
+            }
+            Err(Stop::TimedOut) if until < deadline => {}
+            outcome => return outcome,
+        }
+    };
+    wait(Readiness::Write)?;
     stream.connected().map_err(lost)?;
     if key.is_encrypted {
         // The server is the one that the session was made with, or the key is of no use there.
@@ -72,12 +86,7 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
         let client = options.client().map_err(|problem| Stop::Lost(problem.to_string()))?;
         let mut negotiation = Negotiation::new(Way::Encrypted, client, "localhost".into());
         while negotiation.step(&mut stream).map_err(lost)?.is_none() {
-            wait.wait(
-                WaitEvent::RemoteCancel,
-                negotiation.readiness(),
-                Some(deadline),
-                Interrupts::Ignore,
-            )?;
+            wait(negotiation.readiness())?;
         }
     }
     let mut output = BytesMut::new();
@@ -85,7 +94,7 @@ fn try_cancel(key: &CancelKey, deadline: Instant) -> Result<(), Stop> {
     // The message is short enough for a single write.
     stream.write(&output).map_err(lost)?;
     let mut byte = [0u8; 1];
-    wait.wait(WaitEvent::RemoteCancel, Readiness::Read, Some(deadline), Interrupts::Ignore)?;
+    wait(Readiness::Read)?;
     let _ = stream.read(&mut byte);
     Ok(())
 }

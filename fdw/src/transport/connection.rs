@@ -171,9 +171,9 @@ impl Connection {
     pub fn set_node(&mut self, node: Option<cluster::NodeId>) {
         // The login has been watched without the node.
         super::silence::forget(self.stream.raw_fd());
-        // A connection from the pool may be older than the node's outage.
-        let survived = |node| if self.stream.is_own { Outage::of(node).number } else { 0 };
-        self.stream.peer = node.map(|node| Peer { node, survived: survived(node) });
+        // A connection from the pool may be older than the node's outage, but is for its present address.
+        let survived = |it: Outage| if self.stream.is_own { it.number } else { it.replaced };
+        self.stream.peer = node.map(|node| Peer { node, survived: survived(Outage::of(node)) });
     }
 
     /// Records that a remote transaction begins, which past outages of the node do not affect.
@@ -303,6 +303,7 @@ impl Connection {
             is_encrypted: self.stream.is_encrypted(),
             process_id: self.process_id,
             secret_key: self.secret_key,
+            peer: self.stream.peer,
         }
     }
 

@@ -21,6 +21,8 @@ pub struct Outage {
     pub number: u32,
     /// How far the outage has come.
     pub phase: Phase,
+    /// The number of the last outage after which the node had a new server; 0 if there was none.
+    pub replaced: u32,
 }
 
 /// How far an outage has come.
@@ -44,7 +46,7 @@ pub fn learn_outages_from(latest: fn(NodeId) -> Outage) {
 
 impl Outage {
     /// The value for a node that has never been down.
-    pub const NONE: Outage = Outage { number: 0, phase: Phase::Over };
+    pub const NONE: Outage = Outage { number: 0, phase: Phase::Over, replaced: 0 };
 
     /// Whether the node was down when it was in this state, and is active now. It may have a new server at another address.
     pub fn has_ended(self, latest: Outage) -> bool {
@@ -67,9 +69,10 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// A transaction begins on the connection. Outages that are over by now do not concern it.
+    /// A transaction begins on the connection. Outages that are over by now do not concern it, unless it leads to a server
+    /// that has been replaced: that may still be frozen.
     pub fn begin_use(&mut self, latest: Outage) {
-        if latest.phase == Phase::Over {
+        if latest.phase == Phase::Over && self.survived >= latest.replaced {
             self.survived = latest.number;
         }
     }
@@ -90,14 +93,24 @@ mod tests {
     fn a_wait_ends_though_it_has_seen_nothing_of_the_outage() {
         assert!(!OLD.is_lost(Outage::NONE));
         for phase in [Phase::Down, Phase::FailingOver, Phase::Over] {
-            assert!(OLD.is_lost(Outage { number: 3, phase }), "{phase:?}");
+            assert!(OLD.is_lost(Outage { number: 3, phase, replaced: 0 }), "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn a_connection_does_not_outlast_its_server() {
+        let latest = Outage { number: 5, phase: Phase::Over, replaced: 3 };
+        for (survived, is_lost) in [(2, true), (3, false)] {
+            let mut peer = Peer { survived, ..OLD };
+            peer.begin_use(latest);
+            assert_eq!(peer.is_lost(latest), is_lost, "{survived}");
         }
     }
 
     #[test]
     fn a_later_transaction_waits_only_if_the_node_is_back() {
         for (phase, is_lost) in [(Phase::Down, true), (Phase::Over, false)] {
-            let (mut peer, latest) = (OLD, Outage { number: 3, phase });
+            let (mut peer, latest) = (OLD, Outage { number: 3, phase, replaced: 0 });
             peer.begin_use(latest);
             assert_eq!(peer.is_lost(latest), is_lost, "{phase:?}");
         }

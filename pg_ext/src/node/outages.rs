@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use cluster::NodeId;
 use cluster::metadata::{Metadata, NodeState};
 use fdw::{Outage, Phase};
-use pg::clock;
 use pg::shared_memory::Shared;
+use pg::{Report, clock};
+use pgrx::PgSqlErrorCode;
 
 use super::outlooks;
 
@@ -24,6 +25,8 @@ pub struct Latest {
     incarnation: AtomicU64,
     /// Whether the node has had another incarnation since.
     has_new_server: AtomicBool,
+    /// As in [`Outage`].
+    replaced: AtomicU32,
     /// Whether the outage has led to a failover to the node's replicas.
     has_failed_over: AtomicBool,
 }
@@ -39,7 +42,11 @@ pub fn latest(node: NodeId) -> Outage {
     let Some(slot) = slot_of(node) else { return Outage::NONE };
     let phase = slot.phase.load(Ordering::Acquire);
     let phase = [Phase::Down, Phase::FailingOver].into_iter().find(|it| *it as u32 == phase);
-    Outage { number: slot.number.load(Ordering::Relaxed), phase: phase.unwrap_or(Phase::Over) }
+    Outage {
+        number: slot.number.load(Ordering::Relaxed),
+        phase: phase.unwrap_or(Phase::Over),
+        replaced: slot.replaced.load(Ordering::Relaxed),
+    }
 }
 
 /// The nodes that are down, each with the number of its outage.
@@ -62,6 +69,22 @@ pub fn is_lasting(node: NodeId) -> bool {
         && outlooks::unsettled().all(|(other, _)| other != node)
 }
 
+/// The error for a statement that needs a node which is down, but presumably not for long.
+pub fn failing_over(node: NodeId) -> Report {
+    Report::new(
+        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+        format!("node {node} is failing over or returning"),
+    )
+    .hint(
+        "Retry the transaction, or use another node. shardman.nodes shows the state of all nodes.",
+    )
+}
+
+/// Whether a message is that of [`failing_over`], on this node or another. Raises nothing.
+pub fn is_about_failover(message: &[u8]) -> bool {
+    message.starts_with(b"node ") && message.ends_with(b" is failing over or returning")
+}
+
 /// A number that grows whenever a node is marked down, and when a failover begins or ends.
 fn changes() -> u32 {
     OUTAGES.all().iter().map(|slot| slot.number.load(Ordering::Relaxed)).max().unwrap_or(0)
@@ -80,19 +103,25 @@ pub fn note(metadata: &Metadata) {
             _ => Phase::Over,
         };
         let before = latest(member.id).phase;
+        let begins = before == Phase::Over && phase != Phase::Over;
+        let incarnation = metadata.incarnation_of(member.id).map_or(0, |it| it.0);
+        // A new server is recorded before the end of the outage, after which old connections would be trusted again.
+        if let Some(slot) = slot_of(member.id).filter(|_| !begins)
+            && slot.incarnation.load(Ordering::Relaxed) != incarnation
+            && !slot.has_new_server.swap(true, Ordering::AcqRel)
+        {
+            slot.replaced.store(slot.number.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
         if before != phase {
             record_phase(member.id, phase);
         }
         let Some(slot) = slot_of(member.id) else { continue };
         let has_failed_over = metadata.failover_outcome(member.id).is_some();
         slot.has_failed_over.store(has_failed_over, Ordering::Release);
-        let incarnation = metadata.incarnation_of(member.id).map_or(0, |it| it.0);
-        if before == Phase::Over && phase != Phase::Over {
+        if begins {
             slot.has_new_server.store(false, Ordering::Release);
             slot.began.store(clock::timestamp(), Ordering::Relaxed);
             slot.incarnation.store(incarnation, Ordering::Relaxed);
-        } else if slot.incarnation.load(Ordering::Relaxed) != incarnation {
-            slot.has_new_server.store(true, Ordering::Release);
         }
     }
 }
@@ -101,6 +130,9 @@ fn record_phase(node: NodeId, phase: Phase) {
     let number = |slot: &Latest| slot.number.load(Ordering::Relaxed);
     let oldest = || OUTAGES.all().iter().min_by_key(|slot| number(slot));
     let Some(slot) = slot_of(node).or_else(oldest) else { return };
+    if slot_of(node).is_none() {
+        slot.replaced.store(0, Ordering::Relaxed);
+    }
     if phase != Phase::Over {
         slot.number.store(changes() + 1, Ordering::Relaxed);
     }

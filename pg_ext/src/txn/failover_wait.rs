@@ -12,14 +12,14 @@ use cluster::{LogIndex, NodeId};
 use pg::restart::{Restart, catch_error};
 use pg::txn_local::{InTransaction, TxnLocal};
 use pg::wait::{WaitEvent, sleep};
-use pg::{Error, Report, SqlState, transaction};
+use pg::{Error, RemoteError, SqlState, transaction};
 use pgrx::prelude::*;
 
 use crate::node::session_kind::{is_known_user_session, is_node_session};
 use crate::node::{outages, outlooks, serving};
 use crate::settings;
 use crate::timeouts::{FAILOVER_WAIT_POLL_INTERVAL, FAILOVER_WAIT_RETRY_INTERVALS};
-use crate::txn::{advisory, old_snapshots};
+use crate::txn::advisory;
 
 thread_local! {
     /// Whether a statement other than BEGIN has run in the transaction.
@@ -60,7 +60,8 @@ pub enum Cause {
     Outage,
     /// A node has been started or promoted and does not serve yet, or lacks its lease during an election.
     NotServing,
-    /// A partition has moved, or its replica was promoted. This node's shard map follows in a moment.
+    /// A partition has moved, its replica was promoted, or replicated tables have got or lost a copy. This node's
+    /// catalogue follows in a moment.
     Moved,
 }
 
@@ -72,15 +73,13 @@ impl Cause {
                 Some(Cause::Outage)
             }
             SqlState::SERIALIZATION_FAILURE
-                if serving::is_refusal(message) || is_about_failover(message) =>
+                if serving::is_refusal(message) || outages::is_about_failover(message) =>
             {
                 // The clients of a server that may have been replaced have to go to another one.
                 let is_replaced = serving::has_stepped_down() || serving::may_be_failed_over();
                 (!is_replaced).then_some(Cause::NotServing)
             }
-            SqlState::SERIALIZATION_FAILURE if old_snapshots::is_about_move(message) => {
-                Some(Cause::Moved)
-            }
+            SqlState::SERIALIZATION_FAILURE if is_about_move(message) => Some(Cause::Moved),
             SqlState::SERIALIZATION_FAILURE => outages::going_on().next().map(|_| Cause::Outage),
             _ => None,
         }
@@ -98,19 +97,18 @@ impl Cause {
     }
 }
 
-/// The error for a statement that needs a node which the catalogue has as down, but not for long.
-pub fn failing_over(node: NodeId) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        format!("node {node} is failing over or returning"),
-    )
-    .hint(
-        "Retry the transaction, or use another node. shardman.nodes shows the state of all nodes.",
-    )
-}
-
-fn is_about_failover(message: &[u8]) -> bool {
-    message.starts_with(b"node ") && message.ends_with(b" is failing over or returning")
+/// Whether an error's message, from this node or another, has the cause [`Cause::Moved`]. Raises nothing.
+fn is_about_move(message: &[u8]) -> bool {
+    const BEGINNINGS: [&[u8]; 6] = [
+        RemoteError::PARTITION_HAS_MOVED,
+        b"a partition has moved ",
+        b"could not check a foreign key while a partition moved",
+        b"could not read replicated table",
+        b"partitions that a plan reads together are on different nodes",
+        b"the nodes that keep replicated tables have changed",
+    ];
+    BEGINNINGS.iter().any(|it| message.starts_with(it))
+        || message.ends_with(b"\" with a snapshot from before a move")
 }
 
 /// Runs `work`, and returns its error if waiting may cure that and the client would not notice a rollback.

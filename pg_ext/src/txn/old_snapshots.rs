@@ -10,7 +10,6 @@
 
 use cluster::TableId;
 use cluster::sharding::LeafName;
-use pg::error::RemoteError;
 use pg::lists::cells;
 use pg::relation::relation_of;
 use pg::{Report, syscache, transaction};
@@ -157,13 +156,6 @@ unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
         pg_sys::TransactionIdIsCurrentTransactionId(transaction)
             || !pg_sys::XidInMVCCSnapshot(transaction, snapshot)
     }
-}
-
-/// Whether an error's message says that a partition has moved, on this node or another. Raises nothing.
-pub fn is_about_move(message: &[u8]) -> bool {
-    message == RemoteError::PARTITION_HAS_MOVED
-        || message.starts_with(b"a partition has moved ")
-        || message.ends_with(b"\" with a snapshot from before a move")
 }
 
 fn too_old(registry: &Registry, rel: pg_sys::Oid) -> Report {

@@ -8,8 +8,7 @@ use pgrx::prelude::*;
 use super::apply::has_other_referrers;
 use crate::catalog::{loaded_registry, registry};
 use crate::node::identity::{my_identity, my_identity_if_any};
-use crate::node::outages;
-use crate::txn::failover_wait::failing_over;
+use crate::node::outages::{self, failing_over};
 
 /// Refuses the work of a node that is marked down, or on one that is.
 pub fn check(coordinator: NodeId) -> Result<(), Report> {

@@ -16,8 +16,8 @@ use pgrx::prelude::*;
 
 use super::current::{Current, current, remember};
 use crate::catalog::is_installed;
-use crate::node::identity;
 use crate::node::session_kind::is_node_session;
+use crate::node::{identity, outages};
 use crate::rpc::node_session::GATE;
 use crate::rpc::peers;
 use crate::settings;
@@ -92,6 +92,8 @@ struct Nodes {
     turnstile: Option<Everywhere>,
     rest: Everywhere,
     all: Everywhere,
+    /// The other nodes, each with the number of its latest outage when the snapshot was asked for.
+    outages: Vec<(NodeId, u32)>,
 }
 
 /// Closes the gates of all nodes, performs the operation, and opens them.
@@ -100,6 +102,7 @@ pub fn at_one_instant(
     others: &[NodeId],
     operation: &Operation<'_>,
 ) -> Result<(), Report> {
+    let outages = others.iter().map(|node| (*node, outages::latest(*node).number)).collect();
     // All sessions are opened at once; the others find them open.
     let all = Everywhere::open(others)?;
     let nodes = match others {
@@ -107,8 +110,9 @@ pub fn at_one_instant(
             turnstile: Some(Everywhere::open(&[*lowest])?),
             rest: Everywhere::open(rest)?,
             all,
+            outages,
         },
-        _ => Nodes { turnstile: None, rest: Everywhere::open(others)?, all },
+        _ => Nodes { turnstile: None, rest: Everywhere::open(others)?, all, outages },
     };
     let mut attempts = match operation.may_restart {
         true => SnapshotAttempts::default(),
@@ -153,6 +157,13 @@ impl Nodes {
         match &self.turnstile {
             None => gate::close(closing(true))?,
             Some(node) => node.send(&ask(GateRequest::Close(closing(true))))?.collect()?,
+        }
+        // Each session in the queue for the turnstile would keep the gates closed while it waits for such a node.
+        let has_gone_down =
+            |(node, known): &&(NodeId, u32)| outages::latest(*node).number != *known;
+        if let Some((node, _)) = self.outages.iter().find(has_gone_down) {
+            return Err(outages::failing_over(*node)
+                .detail("It was marked down while the snapshot was being taken."));
         }
         let close = ask(GateRequest::Close(closing(false)));
         let sent = self.rest.send(&close)?;

@@ -11,6 +11,7 @@ use super::applier::Applier;
 use super::server_state;
 use super::wake_up::WakeUp;
 use crate::node::{credential, identity, incarnation, origin, outages, outlooks, serving, worker};
+use crate::txn::gate;
 use crate::{schema_change, settings};
 
 /// What could not be applied is tried again after this time, in milliseconds.
@@ -24,6 +25,8 @@ pub fn register() {
 pg::worker_main!(shardman_worker_main, worker::run(serve_log));
 
 fn serve_log() {
+    // A snapshot that waits for a lost node keeps the gate closed until this worker has recorded the loss.
+    gate::exempt_process();
     let (mut wake_up, ring) = match WakeUp::new() {
         Ok(pair) => pair,
         Err(error) => error!("could not create a socket pair: {error}"),

@@ -3,11 +3,13 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use anyhow::ensure;
-use regress::{Failpoint, PausedProcess, Session, TestCluster, eventually, keys_on_node};
+use regress::{Failpoint, Moment, PausedProcess, Session, TestCluster, eventually, keys_on_node};
 
 use super::bank::{BOUND, add_standby, grows_by};
 use super::lost_disk::have_replicas;
-use super::promotion::{T, cluster_of, ensure_changed, kill_during_commits};
+use super::promotion::{
+    T, cluster_of, create, ensure_changed, kill_during_commits, until_failed_over,
+};
 use crate::waiting::{code_of, pause_worker, until};
 
 /// Longer than any failover on a busy machine.
@@ -520,5 +522,76 @@ fn a_read_of_rows_in_doubt_waits_for_the_failover_of_their_coordinator() -> anyh
     waits_in("Extension")?;
     drop(driver);
     ensure!(reader.join().expect("no panic")? == 1);
+    Ok(())
+}
+
+#[test]
+fn a_snapshot_that_has_waited_through_a_failover_does_not_call_the_old_server() -> anyhow::Result<()>
+{
+    let cluster = cluster_without_replicas()?;
+    let _standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (admin, one, closer) =
+        (cluster.superuser(1)?, cluster.session(1)?, cluster.node_session(1)?);
+    let client = one.value("SELECT pg_backend_pid()")?;
+    one.run("BEGIN ISOLATION LEVEL REPEATABLE READ; COMMIT")?;
+    closer.run("BEGIN; SET shardman.gate TO 'close 10000 300000'")?;
+    // A snapshot within two milliseconds would share the closure.
+    admin.run("SELECT pg_sleep(0.01)")?;
+    let reader = std::thread::spawn(move || one.failure("BEGIN ISOLATION LEVEL REPEATABLE READ"));
+    until(
+        &admin,
+        &format!("wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = {client}"),
+    )?;
+    let backend = PausedProcess::stop(&client)?;
+    cluster.on_node("pause", 3)?;
+    // The closed gate does not keep node 1 from learning of the failover.
+    let is_promoted = format!("connstr LIKE '%port={}%' AND state = 'active'", cluster.port(4));
+    until(&admin, &format!("{is_promoted} FROM shardman.node WHERE id = 3"))?;
+    closer.run("ROLLBACK")?;
+    drop(backend);
+    let failure = reader.join().expect("no panic")?;
+    ensure!(failure.code().code() == "40001", "{failure:?}");
+    Ok(())
+}
+
+#[test]
+fn a_statement_that_a_failover_cancels_does_not_wait_for_the_frozen_node() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (admin, locker, count) =
+        (cluster.superuser(1)?, cluster.superuser(2)?, format!("SELECT count(*) FROM {T}"));
+    one.run(&format!("{PATIENT}; {count}"))?;
+    let leaf = locker.value(
+        "SELECT format('shardman_data.%I', part_name) FROM shardman.parts WHERE node_id = 2",
+    )?;
+    // The statement waits for node 2, and has an open request on node 3.
+    locker.run(&format!("BEGIN; LOCK {leaf}"))?;
+    cluster.on_node("pause", 3)?;
+    let reader = std::thread::spawn(move || one.integer(&count));
+    until_failed_over(&admin, 3)?;
+    drop(locker);
+    ensure!(reader.join().expect("no panic")? == 100);
+    Ok(())
+}
+
+#[test]
+fn the_check_of_a_foreign_key_follows_a_move() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (admin, one) = (cluster.superuser(1)?, cluster.session(1)?);
+    create(&one, T, 3, 1)?;
+    one.run(&format!(
+        "{PATIENT}; CREATE TABLE line (id int, of int REFERENCES {T}) WITH (distributed_by = 'id', num_parts = 3)"
+    ))?;
+    let (id, key) = (keys_on_node(&cluster, "line", 1)?[0], keys_on_node(&cluster, T, 3)?[0]);
+    let check = cluster.proxy(3).stop_at("look_for_keys", Moment::Request);
+    let writer =
+        std::thread::spawn(move || one.run(&format!("INSERT INTO line VALUES ({id}, {key})")));
+    check.wait(BOUND)?;
+    let moved = admin.value(&format!(
+        "SELECT shardman.wait_cmd(shardman.move_part(part_name, 2)) FROM shardman.parts WHERE rel = '{T}'::regclass AND node_id = 3"
+    ))?;
+    ensure!(moved == "success");
+    check.release();
+    writer.join().expect("no panic")?;
+    ensure!(admin.integer("SELECT count(*) FROM line")? == 1);
     Ok(())
 }
