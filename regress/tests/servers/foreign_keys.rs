@@ -341,3 +341,35 @@ fn a_row_does_not_move_past_the_restriction_of_a_deferred_key() -> anyhow::Resul
     assert_eq!(error.code().code(), restricted);
     Ok(())
 }
+
+#[test]
+fn dropping_a_key_does_not_deadlock_with_a_reader_of_the_referenced_table() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let reader = cluster.session(1)?;
+    reader
+        .run("CREATE TABLE p (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4)")?;
+    let drops = [
+        "DROP TABLE c",
+        "ALTER TABLE c DROP CONSTRAINT c_p_fkey",
+        "ALTER TABLE c DROP COLUMN p",
+        "ALTER TABLE c SET (num_parts = 3)",
+    ];
+    for drop in drops {
+        reader.run(
+            "DROP TABLE IF EXISTS c;
+             CREATE TABLE c (id int PRIMARY KEY, p int REFERENCES p) WITH (distributed_by = 'id', num_parts = 2)",
+        )?;
+        // A statement locks the parent first, and its partitions when it runs.
+        reader.run("BEGIN; SELECT FROM p WHERE false")?;
+        let dropper = cluster.session(1)?;
+        let dropping = std::thread::spawn(move || dropper.run(drop));
+        crate::waiting::until(
+            &cluster.superuser(1)?,
+            "count(*) > 0 FROM pg_locks WHERE relation = 'p'::regclass AND NOT granted",
+        )?;
+        assert_eq!(reader.integer("SELECT count(*) FROM p")?, 0, "{drop}");
+        reader.run("COMMIT")?;
+        dropping.join().expect("no panic")?;
+    }
+    Ok(())
+}

@@ -20,7 +20,7 @@ use super::common::range_limits;
 use super::common::step::{Finish, Reach, Step};
 use super::common::stored_names::before_rename_or_drop;
 use super::common::target::{granted_to, in_schema, owned_by};
-use super::sequences;
+use super::{foreign_keys, sequences};
 use crate::catalog::own_work::OwnWork;
 use crate::catalog::{note_changed_placement, registry, unregister_table};
 use crate::ddl::common::parse_tree::{dropped_relations, strings_of};
@@ -86,6 +86,8 @@ pub unsafe fn before(statement: *mut pg_sys::DropStmt) -> Result<Step, Report> {
     managed.iter().try_for_each(|(rel, _)| row_log::before_change(*rel))?;
     managed.iter().try_for_each(|(rel, _)| row_log::before_drop(*rel))?;
     tables.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
+    // An index among them has no keys.
+    managed.iter().try_for_each(|(rel, _)| foreign_keys::lock_for_drop(*rel))?;
     tables.iter().try_for_each(|rel| replicated::before_change(*rel))?;
     let mut followed = Vec::new();
     if kind == OBJECT_INDEX {
@@ -199,6 +201,7 @@ fn drop_with_tables(
     before_rename_or_drop(&rels)?;
     rels.iter().try_for_each(|rel| row_log::before_change(*rel))?;
     rels.iter().try_for_each(|rel| lock_on_all_nodes(*rel, TableLock::AccessExclusive))?;
+    rels.iter().try_for_each(|rel| foreign_keys::lock_for_drop(*rel))?;
     drop_replicas(&rels)?;
     let registry = registry()?;
     let tables = rels.iter().filter_map(|rel| registry.managed_id(*rel)).collect();

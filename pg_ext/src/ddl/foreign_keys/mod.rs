@@ -14,6 +14,7 @@ pub mod checks;
 mod clauses;
 mod follow;
 mod leaves;
+mod locks;
 mod type_change;
 
 pub use add::{add, add_defined, add_defined_everywhere, drop_named, drop_parent_triggers};
@@ -24,4 +25,5 @@ pub use checks::{
 pub use clauses::{LeftOut, Taken, are_left_out, is_skipped, take_from_alter, take_from_create};
 pub use follow::follow;
 pub use leaves::{enforce, enforce_without_validation, link_leaf_keys};
+pub use locks::{lock_for_alter, lock_for_drop};
 pub use type_change::drop_around_type_change;

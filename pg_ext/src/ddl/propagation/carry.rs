@@ -289,6 +289,12 @@ unsafe fn carry(
             }
             _ => {}
         }
+        // SAFETY: `node` is the utility statement of `pstmt`, and the cast follows its tag.
+        unsafe {
+            if (*node).type_ == pg_sys::NodeTag::T_AlterTableStmt {
+                foreign_keys::lock_for_alter(node.cast(), rel)?;
+            }
+        }
         if tag == "ALTER TABLE" {
             // SAFETY: `node` is the utility statement of `pstmt`.
             here.replicas_follow = before_alter_table(rel, unsafe { for_copies(node) })?;
