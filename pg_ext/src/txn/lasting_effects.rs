@@ -141,7 +141,9 @@ pub fn possible_cause() -> Option<String> {
 fn has_effects(oid: Oid) -> bool {
     let Some(function) = PgProc::new(oid) else { return true };
     let (name, schema) = (syscache::function_name(oid), syscache::function_schema(oid));
-    let is_ours = schema == syscache::find_schema(c"shardman");
+    // A redistribution has a trigger function of this library in its own schema.
+    let is_ours = schema == syscache::find_schema(c"shardman")
+        || function.probin().is_some_and(|library| library == "$libdir/shardman");
     let is_postgresqls = schema == pg_sys::PG_CATALOG_NAMESPACE.into();
     let is_harmless = !matches!(function.provolatile(), ProVolatile::Volatile)
         || ["sql", "plpgsql"].contains(&&*syscache::language_name(function.prolang()))

@@ -105,3 +105,29 @@ fn a_redistribution_is_canceled_while_a_node_is_down() -> anyhow::Result<()> {
         )
     })
 }
+
+#[test]
+fn a_write_whose_changes_are_captured_waits_for_a_failover() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (asking, writer, admin) = (cluster.session(1)?, cluster.session(1)?, cluster.superuser(1)?);
+    asking.run(
+        "CREATE TABLE t (id int PRIMARY KEY, v int) WITH (distributed_by = 'id', num_parts = 3, replicas = 1);
+         INSERT INTO t SELECT generate_series(1, 60), 0",
+    )?;
+    until(&admin, "count(*) = 3 FROM shardman.replicas WHERE in_sync")?;
+    let (own, lost) = (key_on_node(&cluster, "t", 1)?, key_on_node(&cluster, "t", 3)?);
+    let _launcher = pause_worker(&cluster.superuser(3)?, "job launcher")?;
+    let asked = thread::spawn(move || asking.run("ALTER TABLE t SET (num_parts = 4)"));
+    until(
+        &admin,
+        "count(*) > 0 FROM pg_trigger JOIN pg_proc AS p ON p.oid = tgfoid WHERE proname = 'note'",
+    )?;
+    cluster.on_node("kill", 3)?;
+    writer.run("SET shardman.failover_wait = '50s'")?;
+    writer.run(&format!(
+        "DO $$ BEGIN UPDATE t SET v = v + 1 WHERE id = {own}; UPDATE t SET v = v + 1 WHERE id = {lost}; END $$"
+    ))?;
+    assert!(asked.join().expect("no panic").is_err());
+    assert_eq!(writer.integer("SELECT sum(v) FROM t")?, 2);
+    Ok(())
+}
