@@ -124,22 +124,18 @@ fn wait_for(participant: &InDoubt, deadline: Instant) -> Result<(), Report> {
         serving::check_membership()?;
     }
     let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-    let waited = {
-        let _timeout = LockTimeout::at_most(left);
-        PgTryBuilder::new(|| {
-            locks::wait_for_transaction(participant.xid);
-            true
-        })
-        .catch_when(PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE, |_| false)
-        .execute()
-    };
-    match waited {
-        true => Ok(()),
-        false => Err(in_doubt_error(
-            participant,
-            "The node that decides about it did not come back in time.",
-        )),
-    }
+    let _timeout = LockTimeout::at_most(left);
+    PgTryBuilder::new(|| {
+        locks::wait_for_transaction(participant.xid);
+        Ok(())
+    })
+    .catch_when(PgSqlErrorCode::ERRCODE_LOCK_NOT_AVAILABLE, |_| {
+        let why = "The node that decides about it did not come back in time.";
+        Err(in_doubt_error(participant, why))
+    })
+    // A failover has canceled the wait. Only an error that is returned lets the statement run again.
+    .catch_when(PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE, |canceled| Err(canceled.into()))
+    .execute()
 }
 
 /// Caps `lock_timeout` until it is dropped.

@@ -526,6 +526,28 @@ fn a_read_of_rows_in_doubt_waits_for_the_failover_of_their_coordinator() -> anyh
 }
 
 #[test]
+fn a_read_of_rows_in_doubt_runs_again_if_the_promotion_cancels_it() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let admin = cluster.superuser(1)?;
+    let (own, other) = (keys_on_node(&cluster, T, 3)?, keys_on_node(&cluster, T, 1)?);
+    let recovery = pause_worker(&admin, "recovery worker")?;
+    let fenced = Failpoint::arm(&cluster, "failover-fenced")?;
+    kill_during_commits(&cluster, 3, &[(T, own[0]), (T, other[0])], &[(T, own[1]), (T, other[1])])?;
+    let driver = fenced.reached()?;
+    one.run(PATIENT)?;
+    let (client, key) = (one.value("SELECT pg_backend_pid()")?, other[0]);
+    let reader = std::thread::spawn(move || value_of(&one, key));
+    let waiting =
+        format!("FROM pg_stat_activity WHERE pid = {client} AND wait_event_type = 'Lock'");
+    until(&admin, &format!("count(*) = 1 {waiting}"))?;
+    drop(driver);
+    until(&admin, &format!("count(*) = 0 {waiting}"))?;
+    drop(recovery);
+    ensure!(reader.join().expect("no panic")? == 1);
+    Ok(())
+}
+
+#[test]
 fn a_snapshot_that_has_waited_through_a_failover_does_not_call_the_old_server() -> anyhow::Result<()>
 {
     let cluster = cluster_without_replicas()?;
