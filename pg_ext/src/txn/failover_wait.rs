@@ -124,8 +124,8 @@ pub unsafe fn catch_curable(
     unsafe { catch_error(work, |it| Cause::of_caught(it).is_some() && restart.is_unnoticed()) }
 }
 
-/// Keeps a [caught](catch_curable) error of a plan's initialization for `ExecutorRun`, which comes next and must not run
-/// that plan. Raises nothing.
+/// Keeps a [caught](catch_curable) error of a statement's start for `ExecutorRun`, which comes next and must not run
+/// its plan. Raises nothing.
 pub fn note_failed_start(statement: *mut pg_sys::QueryDesc, error: *mut pg_sys::ErrorData) {
     FAILED_START.with_current(|failed| *failed = Some((statement.addr(), error)));
 }

@@ -1,9 +1,11 @@
 //! ExecutorStart_hook: gives a statement the right snapshot. The statement waits for transactions in doubt, reads each
 //! node at one instant, and takes the writer lock of a replicated table that it writes.
 
+use std::cell::Cell;
 use std::ffi::c_int;
 
 use fdw::session;
+use pg::Error;
 use pg::compat::raw;
 use pg::restart::QueryRestart;
 use pgrx::prelude::*;
@@ -20,7 +22,8 @@ use crate::tables::triggers::postponed::{coordinator, participant};
 use crate::tables::triggers::row_moves;
 use crate::tables::{row_log, via_parent};
 use crate::txn::old_snapshots::{check_snapshot, may_be_old};
-use crate::txn::{advisory, failover_wait, in_doubt, snapshot, statement_snapshot};
+use crate::txn::snapshot::{self, Taken};
+use crate::txn::{advisory, failover_wait, in_doubt, statement_snapshot};
 
 static mut PREVIOUS: pg_sys::ExecutorStart_hook_type = None;
 
@@ -69,72 +72,41 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if has_named_snapshot {
             pg::callback(|| Ok(statement_snapshot::before_checks(statement)?));
         }
-        if is_run && pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
-            pg::callback(|| {
-                in_doubt::before_reading(statement).or_else(|it| or_postpone(it.into()))
-            });
-        }
-        if is_run && pg_sys::ParallelWorkerNumber < 0 && may_be_old(statement) {
-            pg::callback(|| Ok(check_snapshot(statement)?));
-        }
-        let mut taken = None;
-        // A query's WITH takes its writer lock later, in the table's trigger.
-        if is_run
-            && (replicated::concerns(statement) || (*(*statement).plannedstmt).hasModifyingCTE)
-        {
-            taken = pg::callback(|| match replicated::needs_writer_lock(statement)? {
-                true => snapshot::before_waiting(statement)
-                    .or_else(|report| or_postpone(report.into()).map(|()| None)),
-                false => Ok(None),
-            });
-        }
-        if is_run && replicated::concerns(statement) {
-            pg::callback(|| {
-                replicated::before_statement(statement).or_else(|it| or_postpone(it.into()))
-            });
-        }
-        if !(was_serving && serving::serves_clients()) && is_run && pg_sys::ParallelWorkerNumber < 0
-        {
-            pg::callback(|| match serving::check_query(statement) {
-                Ok(()) => Ok(replicated::renew_snapshot_after_catch_up(statement)?),
-                Err(refusal) => or_postpone(refusal.into()),
-            });
-        }
-        if is_run && row_log::concerns(statement) {
-            pg::callback(|| Ok(row_log::before_statement(statement)?));
-        }
-        if is_run && pg_sys::ParallelWorkerNumber < 0 && snapshot::may_concern(statement) {
-            taken = pg::callback(|| {
-                snapshot::before_statement(statement, &|| row_log::is_up_to_date(statement))
-                    .or_else(|report| or_postpone(report.into()).map(|()| None))
-            })
-            .or(taken);
-        }
-        if statement_snapshot::is_latest_wanted() {
-            guarded(|| statement_snapshot::take_latest(statement));
-        }
-        if has_named_snapshot {
-            pg::callback(|| Ok(statement_snapshot::after_checks(statement)?));
-        }
-        // These calls raise no error, and need no guard.
-        schema_change::note_query(statement);
-        if let Some(taken) = taken {
-            taken.before_start(statement);
-        }
-        let initialize = || match PREVIOUS {
-            Some(previous) => previous(statement, flags),
-            None => raw::standard_ExecutorStart(statement, flags),
+        let taken = Cell::new(None);
+        let begin = || {
+            if is_run {
+                taken.set(wait_for_rows(statement, was_serving, or_postpone));
+            }
+            if statement_snapshot::is_latest_wanted() {
+                guarded(|| statement_snapshot::take_latest(statement));
+            }
+            if has_named_snapshot {
+                pg::callback(|| Ok(statement_snapshot::after_checks(statement)?));
+            }
+            // These calls raise no error, and need no guard.
+            schema_change::note_query(statement);
+            if let Some(taken) = taken.get() {
+                taken.before_start(statement);
+            }
+            match PREVIOUS {
+                Some(previous) => previous(statement, flags),
+                None => raw::standard_ExecutorStart(statement, flags),
+            }
         };
-        // The plan of a write opens its sessions when it is initialized.
+        // A failover may cancel the waits of a write, and its plan opens its sessions when it is initialized.
         match restart.filter(|it| it.runs_at_once()) {
             Some(restart) => {
-                if let Some(error) = failover_wait::catch_curable(&restart, initialize) {
+                if let Some(error) = failover_wait::catch_curable(&restart, begin) {
+                    // The hooks of other extensions expect the executor's state.
+                    if (*statement).estate.is_null() {
+                        (*statement).estate = pg_sys::CreateExecutorState();
+                    }
                     return failover_wait::note_failed_start(statement, error);
                 }
             }
-            None => initialize(),
+            None => begin(),
         }
-        if let Some(taken) = taken {
+        if let Some(taken) = taken.get() {
             guarded(|| taken.after_start((*statement).estate));
         }
         if is_run && settings::fan_out() != FanOut::Allow {
@@ -178,5 +150,59 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         if partition_check::concerns(statement) {
             pg::callback(|| Ok(partition_check::disable(statement)?));
         }
+    }
+}
+
+/// Waits for what a statement needs before it reads: transactions in doubt, writer locks and logs. Returns the snapshots
+/// that other nodes have taken for it. A frame without destructors.
+///
+/// SAFETY: `statement` is about to be started and run.
+#[allow(unsafe_code)]
+unsafe fn wait_for_rows(
+    statement: *mut pg_sys::QueryDesc,
+    was_serving: bool,
+    or_postpone: impl Fn(Error) -> Result<(), Error> + Copy,
+) -> Option<Taken> {
+    // SAFETY: the statement has its plan and its snapshot, and has read nothing yet.
+    unsafe {
+        if pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
+            pg::callback(|| {
+                in_doubt::before_reading(statement).or_else(|it| or_postpone(it.into()))
+            });
+        }
+        if pg_sys::ParallelWorkerNumber < 0 && may_be_old(statement) {
+            pg::callback(|| Ok(check_snapshot(statement)?));
+        }
+        let mut taken = None;
+        // A query's WITH takes its writer lock later, in the table's trigger.
+        if replicated::concerns(statement) || (*(*statement).plannedstmt).hasModifyingCTE {
+            taken = pg::callback(|| match replicated::needs_writer_lock(statement)? {
+                true => snapshot::before_waiting(statement)
+                    .or_else(|report| or_postpone(report.into()).map(|()| None)),
+                false => Ok(None),
+            });
+        }
+        if replicated::concerns(statement) {
+            pg::callback(|| {
+                replicated::before_statement(statement).or_else(|it| or_postpone(it.into()))
+            });
+        }
+        if !(was_serving && serving::serves_clients()) && pg_sys::ParallelWorkerNumber < 0 {
+            pg::callback(|| match serving::check_query(statement) {
+                Ok(()) => Ok(replicated::renew_snapshot_after_catch_up(statement)?),
+                Err(refusal) => or_postpone(refusal.into()),
+            });
+        }
+        if row_log::concerns(statement) {
+            pg::callback(|| Ok(row_log::before_statement(statement)?));
+        }
+        if pg_sys::ParallelWorkerNumber < 0 && snapshot::may_concern(statement) {
+            taken = pg::callback(|| {
+                snapshot::before_statement(statement, &|| row_log::is_up_to_date(statement))
+                    .or_else(|report| or_postpone(report.into()).map(|()| None))
+            })
+            .or(taken);
+        }
+        taken
     }
 }

@@ -10,5 +10,5 @@ pub mod take;
 pub use check::{at_transaction, check_access, check_import};
 pub use current::{is_of_the_cluster, join_cluster_snapshot};
 pub use local_use::at_subtransaction;
-pub use statement::{before_statement, before_waiting, may_concern};
+pub use statement::{Taken, before_statement, before_waiting, may_concern};
 pub use take::{after_setting, is_wanted};

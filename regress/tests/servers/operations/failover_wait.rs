@@ -548,6 +548,40 @@ fn a_read_of_rows_in_doubt_runs_again_if_the_promotion_cancels_it() -> anyhow::R
 }
 
 #[test]
+fn a_write_runs_again_if_the_promotion_cancels_its_wait_for_a_replicated_table()
+-> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let (admin, writer) = (cluster.superuser(1)?, cluster.session(2)?);
+    one.run(
+        "CREATE TABLE kind (id int PRIMARY KEY, v bigint) WITH (replicated); INSERT INTO kind VALUES (1, 0)",
+    )?;
+    let finished = Failpoint::arm(&cluster, "failover-finished")?;
+    cluster.on_node("kill", 3)?;
+    let driver = finished.reached()?;
+    until(&writer, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
+    writer.run("BEGIN; UPDATE kind SET v = 1")?;
+    one.run(PATIENT)?;
+    let client = one.value("SELECT pg_backend_pid()")?;
+    let update = format!(
+        "UPDATE kind SET v = v + (SELECT count(*) FROM {T} WHERE id = {})",
+        keys_on_node(&cluster, T, 1)?[0]
+    );
+    let waiter = std::thread::spawn(move || one.run(&update));
+    until(
+        &admin,
+        &format!(
+            "wait_event_type IN ('Lock', 'Extension') FROM pg_stat_activity WHERE pid = {client}"
+        ),
+    )?;
+    drop(driver);
+    until_failed_over(&admin, 3)?;
+    writer.run("COMMIT")?;
+    waiter.join().expect("no panic")?;
+    ensure!(admin.integer("SELECT v FROM kind")? == 2);
+    Ok(())
+}
+
+#[test]
 fn a_snapshot_that_has_waited_through_a_failover_does_not_call_the_old_server() -> anyhow::Result<()>
 {
     let cluster = cluster_without_replicas()?;
