@@ -53,4 +53,6 @@ pub use log_limits::LogLimits;
 pub use secrets::without_passwords;
 pub use server_description::{Mismatch, ServerDescription};
 pub use trigger_body::{assigns_field, lets_rows_pass, minds_its_row_only, names_used};
-pub use voters::{FEW_VOTERS, LogMember, VoterChange, next_leader, next_voter_change};
+pub use voters::{
+    FEW_VOTERS, LogMember, VoterChange, has_majority_without, next_leader, next_voter_change,
+};

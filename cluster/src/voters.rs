@@ -87,6 +87,17 @@ pub fn next_leader(members: &[LogMember], leader: NodeId) -> Option<NodeId> {
     ids(members, |it| it.votes && !it.is_down && it.is_near && it.id != leader).into_iter().min()
 }
 
+/// Whether the log can go on deciding if the server of `node` is replaced. The new server has no vote until a majority
+/// has admitted it, so those of the other `voters` that `take_part` have to be one.
+pub fn has_majority_without(
+    node: NodeId,
+    voters: &[NodeId],
+    take_part: impl Fn(NodeId) -> bool,
+) -> bool {
+    let others = voters.iter().filter(|id| **id != node && take_part(**id));
+    others.count() * 2 > voters.len()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -107,6 +118,17 @@ mod tests {
 
     fn next(of: &[LogMember]) -> Option<VoterChange> {
         next_voter_change(&members(of), LEADER, &Zones::default(), LogVersion::OURS)
+    }
+
+    #[test]
+    fn only_the_other_voters_that_take_part_count_for_a_replacement() {
+        let remains = |voters: u32, node: u32, absent: &[u32]| {
+            let voters: Vec<_> = (1..=voters).map(NodeId).collect();
+            has_majority_without(NodeId(node), &voters, |id| !absent.contains(&id.0))
+        };
+        assert!(remains(3, 1, &[]) && remains(3, 1, &[1]) && remains(5, 1, &[2]));
+        assert!(!remains(2, 1, &[]) && !remains(3, 1, &[2]) && !remains(5, 1, &[2, 3]));
+        assert!(remains(3, 4, &[2]), "a learner has no vote to lose");
     }
 
     /// The members after all changes.

@@ -288,6 +288,25 @@ mod tests {
     }
 
     #[test]
+    fn a_promoted_standby_is_awaited_until_it_has_joined_the_log() {
+        let (mut metadata, incarnation) = (started(), Incarnation(20));
+        tell(&mut metadata, add("host=two"));
+        tell(&mut metadata, note(1, true));
+        metadata.apply(MetadataCommand::MarkDown { node: NODE });
+        assert!(!metadata.awaits_new_server(NODE));
+        tell(&mut metadata, promote_standby(20, "s"));
+        metadata.apply(MetadataCommand::TakeBack(Claim {
+            node: NODE,
+            incarnation,
+            left: Vec::new(),
+        }));
+        assert!(metadata.awaits_new_server(NODE));
+        metadata
+            .apply(MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node: NODE, incarnation }));
+        assert!(!metadata.awaits_new_server(NODE));
+    }
+
+    #[test]
     fn a_standby_is_given_up_only_for_the_replicas_of_a_node_that_is_down() {
         let mut metadata = started();
         tell(&mut metadata, add("host=two"));

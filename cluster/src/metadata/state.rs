@@ -162,6 +162,11 @@ impl Metadata {
         self.has_stopped(id) || self.accepted.contains_key(&id)
     }
 
+    /// Whether the node is down, and the server that replaces its own has not joined the log yet.
+    pub fn awaits_new_server(&self, id: NodeId) -> bool {
+        self.is_down(id) && self.accepted.contains_key(&id)
+    }
+
     /// What a restored server may lack; `None` if it may replace its node.
     pub fn lacks(&self, claim: &Claim) -> Option<Lack> {
         if self.accepted.get(&claim.node) == Some(&claim.incarnation) {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cluster::LogIndex;
-use cluster::metadata::MetadataCommand;
+use cluster::metadata::{MetadataCommand, StandbyCommand};
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError as OpenraftError};
 use tokio::time::{Instant, timeout_at};
@@ -42,6 +42,12 @@ impl Member {
         let late = unanswered(&request);
         let served = async {
             match request {
+                Request::Propose(
+                    command @ MetadataCommand::Standby {
+                        node,
+                        command: StandbyCommand::TakePlace { .. },
+                    },
+                ) => self.promote_standby(node, command).await,
                 Request::Propose(command) => self.append(command).await,
                 Request::AddMember { node } => self.add_member(node).await,
                 Request::RemoveMember { node } => self.remove_member(node).await,

@@ -57,6 +57,8 @@ pub(crate) struct Member {
     /// Held by the leader while it changes the membership: openraft refuses a
     /// second change during a first.
     pub(super) membership: tokio::sync::Mutex<()>,
+    /// Held by the leader while it decides about the promotion of a standby.
+    pub(super) promoting: tokio::sync::Mutex<()>,
     /// The background tasks; ended before Raft is, so that an orderly stop looks like no failure.
     pub(super) watchers: Mutex<Vec<JoinHandle<()>>>,
     /// Whether the log has recorded the start of this incarnation.
@@ -103,6 +105,7 @@ impl Member {
             proposals,
             questions,
             membership: tokio::sync::Mutex::new(()),
+            promoting: tokio::sync::Mutex::new(()),
             watchers: Mutex::default(),
             has_begun: AtomicBool::new(false),
         }))

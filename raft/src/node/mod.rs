@@ -8,6 +8,7 @@ mod leader;
 mod member;
 mod membership;
 mod pauses;
+mod promotion;
 mod reachable;
 mod receive;
 mod restore_folder;

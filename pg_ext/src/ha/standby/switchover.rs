@@ -1,7 +1,7 @@
 //! Switchover and failover to a node's standby at an administrator's request.
 
-use cluster::NodeId;
 use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Standby};
+use cluster::{NodeId, has_majority_without};
 use pg::Report;
 use pg::wait::{WaitEvent, wait_until};
 use pgrx::prelude::*;
@@ -100,14 +100,15 @@ fn check_majority_without(node: NodeId) -> Result<(), Report> {
         return Err(unexpected_answer());
     };
     let registry = registry()?;
-    let is_up = |id: &&NodeId| {
+    let is_up = |id| {
         // A witness is never marked down.
         let answers =
             |member| AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT).is_ok();
-        let member = registry.member(**id).filter(|member| member.id != node);
-        member.is_some_and(|member| member.is_active || (member.is_witness && answers(member)))
+        registry
+            .member(id)
+            .is_some_and(|member| member.is_active || (member.is_witness && answers(member)))
     };
-    if status.voters.iter().filter(is_up).count() * 2 > status.voters.len() {
+    if has_majority_without(node, &status.voters, is_up) {
         return Ok(());
     }
     Err(Report::new(

@@ -5,12 +5,13 @@ use std::time::Instant;
 
 use anyhow::ensure;
 use regress::{
-    Failpoint, ORDINARY_ROLE, Session, TestCluster, eventually, key_on_node, poll_slowly,
+    Failpoint, Moment, ORDINARY_ROLE, Session, Shape, TestCluster, eventually, key_on_node,
+    poll_slowly,
 };
 
 use super::bank::{ACCOUNTS, BOUND, add_standby, amid_transfers, bank, lose};
 use super::server::{Server, stop};
-use crate::waiting::{code_of, until};
+use crate::waiting::{code_of, pause_worker, until};
 
 #[test]
 fn a_standby_takes_the_place_of_a_node_that_dies() -> anyhow::Result<()> {
@@ -87,6 +88,52 @@ fn an_old_server_that_has_its_wal_is_rewound_and_can_be_promoted_again() -> anyh
     ensure!(!Path::new(&format!("{directory}.old")).exists(), "everything was copied");
     admin.run(&switch_over)?;
     ensure!(cluster.session(3)?.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1001);
+    Ok(())
+}
+
+#[test]
+fn a_switchover_does_not_take_the_last_majority_away() -> anyhow::Result<()> {
+    // The switchover has to begin before the crash is noticed.
+    let config = &["shardman.node_timeout=25s"];
+    let cluster = TestCluster::start(&Shape { nodes: 3, is_plain: false, config })?;
+    let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
+    let _second = add_standby(&cluster, &cluster.superuser_connstr(2), 4)?;
+    let _third = add_standby(&cluster, &cluster.superuser_connstr(3), 5)?;
+    let (leader, switched) = (cluster.member_id(1)?, cluster.member_id(2)?);
+    admin.run(&format!("SELECT shardman.transfer_leadership({leader})"))?;
+    cluster.on_node("kill", 3)?;
+    admin.run(&format!("SELECT shardman.switch_over({switched})"))?;
+    until(&admin, "count(*) = 3 FROM shardman.nodes WHERE state = 'active'")?;
+    ensure!(admin.integer("SELECT count(*) FROM shardman.standbys")? == 0);
+    ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
+    Ok(())
+}
+
+#[test]
+fn two_standbys_are_promoted_one_after_the_other() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(3)?;
+    let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
+    let second = add_standby(&cluster, &cluster.superuser_connstr(2), 4)?;
+    let third = add_standby(&cluster, &cluster.superuser_connstr(3), 5)?;
+    admin.run(&format!("SELECT shardman.transfer_leadership({})", cluster.member_id(1)?))?;
+    let keepers = [
+        pause_worker(&second.superuser()?, "keeper")?,
+        pause_worker(&third.superuser()?, "keeper")?,
+    ];
+    // Each switchover finds a majority without its node before the other one has fenced a server.
+    let (mut fences, mut switchovers) = (Vec::new(), Vec::new());
+    for node in [2, 3] {
+        let (session, id) = (cluster.superuser(1)?, cluster.member_id(node)?);
+        fences.push(cluster.proxy(node).stop_at("step_down", Moment::Request));
+        let sql = format!("SELECT shardman.switch_over({id})");
+        switchovers.push(std::thread::spawn(move || session.run(&sql)));
+    }
+    fences.iter().try_for_each(|fence| fence.wait(BOUND))?;
+    fences.into_iter().for_each(|fence| fence.release());
+    until(&admin, "count(*) = 2 FROM shardman.nodes WHERE state = 'down'")?;
+    drop(keepers);
+    switchovers.into_iter().try_for_each(|call| call.join().expect("no panic"))?;
+    ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
     Ok(())
 }
 
