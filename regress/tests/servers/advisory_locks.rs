@@ -137,34 +137,61 @@ fn a_lock_protects_its_holders_commit_on_all_nodes() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Ends the sessions that hold the lock on nodes 1 and 2.
+fn lose_lock(cluster: &TestCluster) -> anyhow::Result<()> {
+    for node in [1, 2] {
+        cluster.superuser(node)?.run(
+            "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks
+             WHERE locktype = 'advisory' AND classid = 0 AND objid = 7 AND objsubid > 2",
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_statement_cannot_release_a_lock_that_it_has_lost() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let other = cluster.session(3)?;
+    other.run("CREATE TABLE local (id int); CREATE TABLE obstacle ()")?;
+    for release in ["advisory_unlock(7)", "advisory_unlock_all()"] {
+        let holder = cluster.session(3)?;
+        holder.run("SELECT shardman.advisory_lock(7)")?;
+        other.run("BEGIN; LOCK obstacle")?;
+        let work = format!(
+            "DO $$ BEGIN INSERT INTO local VALUES (1); PERFORM FROM obstacle; PERFORM shardman.{release}; END $$"
+        );
+        let working = std::thread::spawn(move || assert_is_lost(&holder, &work));
+        until(
+            &other,
+            "count(*) = 1 FROM pg_locks WHERE relation = 'obstacle'::regclass AND NOT granted",
+        )?;
+        lose_lock(&cluster)?;
+        other.run("COMMIT")?;
+        working.join().expect("no panic")?;
+        assert_eq!(other.integer("SELECT count(*) FROM local")?, 0);
+    }
+    Ok(())
+}
+
 #[test]
 fn a_transaction_that_has_lost_its_lock_fails() -> anyhow::Result<()> {
     let cluster = TestCluster::with_unusual_defaults(3)?;
     let holder = cluster.session(3)?;
     holder.run("CREATE TABLE local (id int)")?;
-    let lose_lock = || {
-        for node in [1, 2] {
-            cluster.superuser(node)?.run(
-                "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks
-                 WHERE locktype = 'advisory' AND classid = 0 AND objid = 7 AND objsubid > 2",
-            )?;
-        }
-        anyhow::Ok(())
-    };
     holder.run("SELECT shardman.advisory_lock(7)")?;
     holder.run("BEGIN; INSERT INTO local VALUES (1)")?;
-    lose_lock()?;
+    lose_lock(&cluster)?;
     assert_is_lost(&holder, "COMMIT")?;
 
     holder.run("BEGIN; SELECT shardman.advisory_xact_lock(7)")?;
-    lose_lock()?;
+    lose_lock(&cluster)?;
     assert_is_lost(&holder, "INSERT INTO local VALUES (2)")?;
     holder.run("ROLLBACK")?;
 
     // To catch the error does not help.
     holder.run("SELECT shardman.advisory_lock(7)")?;
     holder.run("BEGIN; INSERT INTO local VALUES (3); SAVEPOINT s")?;
-    lose_lock()?;
+    lose_lock(&cluster)?;
     assert_is_lost(&holder, "SELECT 1")?;
     assert_is_lost(&holder, "ROLLBACK TO s; COMMIT")?;
     assert_eq!(holder.integer("SELECT count(*) FROM local")?, 0);

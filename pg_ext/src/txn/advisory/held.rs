@@ -246,6 +246,15 @@ pub fn check_locks() -> Result<(), Report> {
     Ok(())
 }
 
+/// Fails if a lock is lost, also if that happened during this statement. After its release the commit would not notice.
+pub(super) fn check_before_release() -> Result<(), Report> {
+    if !holds_any() {
+        return Ok(());
+    }
+    let Some(Nodes { me, .. }) = current_nodes()? else { return Ok(()) };
+    block_on(advisory::check(&mut ThisSession(me), &[]))
+}
+
 fn lock_lost(lock: Lock) -> Report {
     Report::new(
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

@@ -75,6 +75,7 @@ fn hold_advisory_lock(key: i64, is_pair: bool, is_shared: bool, waits: bool) -> 
 #[pg_extern(sql = false)]
 fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
     check_is_own_session();
+    held::check_before_release().or_raise();
     let lock = Lock { key, is_pair, is_shared };
     let not_held = || held::release_scheduled().map(|_| lock.release_here());
     held::remove(lock).map_or_else(not_held, held::release).or_raise()
@@ -84,6 +85,7 @@ fn release_advisory_lock(key: i64, is_pair: bool, is_shared: bool) -> bool {
 #[pg_extern(sql = false)]
 fn release_advisory_locks() {
     check_is_own_session();
+    held::check_before_release().or_raise();
     release_all().or_raise();
     // SAFETY: the function takes no pointer, and `USER_LOCKMETHOD` is a valid lock method.
     unsafe { pg_sys::LockReleaseSession(pg_sys::USER_LOCKMETHOD as u16) }
