@@ -6,10 +6,10 @@ use cluster::NodeId;
 use cluster::protocol::block_on;
 use cluster::recovery::{Candidate, ask_for_place};
 use cluster::txn::Incarnation;
-use pg::Report;
 use pg::session::{data_directory, is_standby};
 use pg::transaction::in_transaction;
 use pg::wait::WaitEvent;
+use pg::{Report, query};
 use pgrx::prelude::*;
 
 use super::receiver;
@@ -28,7 +28,11 @@ pub fn wait_until_promoted() -> bool {
             return false;
         }
         worker::reread_settings();
-        if !has_place {
+        if has_place {
+            if let Err(report) = in_transaction(end_conflicting_clients) {
+                warning!("shardman: could not end the sessions of clients: {}", report.message);
+            }
+        } else {
             // Usually an error means that the node that was asked is down. The next one is asked then.
             match in_transaction(|| others.ask()) {
                 Ok(answer) => has_place = answer,
@@ -44,6 +48,22 @@ pub fn wait_until_promoted() -> bool {
         }
     }
     true
+}
+
+/// Ends the clients that are not idle if replay waits in a recovery conflict. The promotion comes after the replay of
+/// all WAL, which would wait for them as long as `max_standby_streaming_delay`.
+fn end_conflicting_clients() -> Result<(), Report> {
+    let ended = query::select::<bool>(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+         WHERE backend_type = 'client backend' AND state <> 'idle' AND EXISTS (
+             SELECT FROM pg_stat_activity WHERE backend_type = 'startup'
+                 AND (wait_event_type IN ('Lock', 'BufferPin') OR wait_event LIKE 'RecoveryConflict%'))",
+        &[],
+    )?;
+    if !ended.is_empty() {
+        log!("shardman: terminating {} sessions, which may block the promotion", ended.len());
+    }
+    Ok(())
 }
 
 #[derive(Default)]

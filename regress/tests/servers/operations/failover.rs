@@ -137,6 +137,46 @@ fn two_standbys_are_promoted_one_after_the_other() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Kills node 3 while a reader on its standby holds up the replay of the `conflicting` statements.
+fn fail_over_during_recovery_conflict(
+    conflicting: &[&str],
+    wait_event: &str,
+) -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    bank(&cluster)?;
+    let three = cluster.session(3)?;
+    three.run("CREATE TABLE ordinary (v int); INSERT INTO ordinary VALUES (1)")?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let (admin, reader, idle) = (standby.superuser()?, standby.session()?, standby.session()?);
+    admin.run("ALTER SYSTEM SET max_standby_streaming_delay = -1")?;
+    admin.run("SELECT pg_reload_conf()")?;
+    until(&admin, "current_setting('max_standby_streaming_delay') = '-1'")?;
+    reader.run("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE ordinary")?;
+    conflicting.iter().try_for_each(|sql| three.run(sql))?;
+    // VACUUM does not flush its WAL.
+    three.run("CREATE TABLE flushed ()")?;
+    until(
+        &admin,
+        &format!(
+            "wait_event = '{wait_event}' FROM pg_stat_activity WHERE backend_type = 'startup'"
+        ),
+    )?;
+    lose(&standby, || cluster.on_node("kill", 3).map(drop))?;
+    ensure!(idle.integer("SELECT count(*) FROM ordinary")? == 0);
+    Ok(())
+}
+
+#[test]
+fn the_lock_of_a_reader_does_not_hold_up_the_promotion() -> anyhow::Result<()> {
+    fail_over_during_recovery_conflict(&["TRUNCATE ordinary"], "relation")
+}
+
+#[test]
+fn the_snapshot_of_a_reader_does_not_hold_up_the_promotion() -> anyhow::Result<()> {
+    let conflicting = ["DELETE FROM ordinary", "VACUUM (TRUNCATE off) ordinary"];
+    fail_over_during_recovery_conflict(&conflicting, "RecoveryConflictSnapshot")
+}
+
 #[test]
 fn a_standby_asks_another_node_if_it_does_not_reach_the_first() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(3)?;
