@@ -44,6 +44,9 @@ pub struct Config {
     /// Called when the cluster has given the node's place to this server, with a copy,
     /// before it takes part.
     pub taken_back: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
+    /// Called when this server has all that was decided before its start, and before the log records its incarnation.
+    /// Until then a copy has to ask for its place again after a restart.
+    pub caught_up: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
     /// The other nodes as the database knows them, and where they are reached.
     pub others: Vec<(NodeId, String)>,
     /// The credentials for logging in to peers, the likeliest first; the credential of its identity need not be there.
@@ -89,6 +92,7 @@ impl Config {
             is_copy: false,
             left: Vec::new(),
             taken_back: Box::new(|| Ok(())),
+            caught_up: Box::new(|| Ok(())),
             others: Vec::new(),
             credentials: Vec::new(),
             is_wanted: Box::new(|_| false),

@@ -24,11 +24,10 @@ pub fn is_copy() -> io::Result<bool> {
     Ok(noted.is_some_and(|noted| Some(noted) != origin().ok()))
 }
 
-/// Records that this data directory, as it is, belongs to the node.
-pub fn note_origin() -> io::Result<()> {
-    let origin = origin()?;
-    if read_if_present(folder().join(FILE))?.as_ref() != Some(&origin) {
-        write_whole(FILE, &origin)?;
+/// Records that this data directory, with this [`origin`], belongs to the node. Any thread may call it.
+pub fn note_origin(origin: &str) -> io::Result<()> {
+    if read_if_present(folder().join(FILE))?.as_deref() != Some(origin) {
+        write_whole(FILE, origin)?;
     }
     forget_drawn_incarnation()
 }

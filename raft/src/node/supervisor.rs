@@ -122,12 +122,15 @@ async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
                 return;
             };
             let known = applied.metadata.incarnation_of(node);
-            if known == Some(incarnation) && !applied.metadata.has_end_of(node) {
-                return member.has_begun.store(true, Ordering::Relaxed);
-            }
             if !member.server.has_run(known, &announcer).await {
                 let reason = RaftError::OldCopy { node };
                 return announcer.send(Event::Failed(reason.to_string()));
+            }
+            if let Err(error) = (member.server.caught_up)() {
+                return announcer.send(Event::Failed(RaftError::storage(error).to_string()));
+            }
+            if known == Some(incarnation) && !applied.metadata.has_end_of(node) {
+                return member.has_begun.store(true, Ordering::Relaxed);
             }
             let begin = MetadataCommand::Ddl(DdlCommand::BeginIncarnation { node, incarnation });
             // The loop checks again: an answer may be lost, or the node not be in the log yet.

@@ -36,11 +36,6 @@ impl Applier {
         self.pending = Some((index, metadata));
     }
 
-    /// Whether there is something to apply.
-    pub fn is_pending(&self) -> bool {
-        self.pending.is_some()
-    }
-
     /// Drops what was pending: the server is no member any more.
     pub fn forget(&mut self) {
         self.written = None;

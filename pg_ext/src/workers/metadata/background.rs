@@ -39,10 +39,12 @@ fn serve_log() {
         Box::new(ring),
     );
     config.major = pg_sys::PG_VERSION_NUM / 10000;
-    (config.is_copy, config.left) = match inspect_data_directory() {
+    let (is_copy, left, origin) = match inspect_data_directory() {
         Ok(found) => found,
         Err(error) => error!("could not read or write files about this data directory: {error}"),
     };
+    (config.is_copy, config.left) = (is_copy, left);
+    config.caught_up = Box::new(move || origin::note_origin(&origin));
     config.taken_back = Box::new(incarnation::forget_earlier);
     config.others = server_state::known_members().or_raise();
     config.credentials = credential::known_credentials().or_raise();
@@ -59,7 +61,6 @@ fn serve_log() {
         Err(error) => error!("could not start the metadata log: {error}"),
     };
     let mut applier = Applier::default();
-    let mut is_origin_recorded = false;
     while !worker::is_shutdown_requested() && !thread.is_finished() {
         wake_up.clear();
         if worker::reread_settings() {
@@ -70,13 +71,6 @@ fn serve_log() {
             stop(thread);
             error!("the metadata log failed: {reason}");
         }
-        if applier.is_pending() && !is_origin_recorded {
-            // The log has reached this data directory.
-            is_origin_recorded = true;
-            if let Err(error) = origin::note_origin() {
-                warning!("shardman: could not note how this data directory was made: {error}");
-            }
-        }
         let timeout = applier.apply_pending().then_some(RETRY_AFTER_MS);
         wait(&wake_up, timeout);
     }
@@ -86,15 +80,15 @@ fn serve_log() {
     stop(thread);
 }
 
-/// Returns whether the data directory was made from a copy, and the timelines that it has left. Also records the
-/// current incarnation, which is later than any that the log can know.
-fn inspect_data_directory() -> std::io::Result<(bool, Vec<restored_server::WalPosition>)> {
+/// Returns whether the data directory was made from a copy, the timelines that it has left, and its origin. Also records
+/// the current incarnation, which is later than any that the log can know.
+fn inspect_data_directory() -> std::io::Result<(bool, Vec<restored_server::WalPosition>, String)> {
     let is_copy = origin::is_copy()?;
     if is_copy {
         incarnation::begin_after_promotion()?;
     }
     incarnation::ensure_incarnation_recorded()?;
-    Ok((is_copy, origin::timelines_left()?))
+    Ok((is_copy, origin::timelines_left()?, origin::origin()?))
 }
 
 fn stop(thread: raft::RaftThread) {

@@ -1,7 +1,7 @@
 //! Standbys that take their nodes' places by themselves, or when they are told to.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use regress::{
@@ -133,6 +133,28 @@ fn two_standbys_are_promoted_one_after_the_other() -> anyhow::Result<()> {
     until(&admin, "count(*) = 2 FROM shardman.nodes WHERE state = 'down'")?;
     drop(keepers);
     switchovers.into_iter().try_for_each(|call| call.join().expect("no panic"))?;
+    ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
+    Ok(())
+}
+
+#[test]
+fn a_promoted_standby_that_crashes_while_it_joins_needs_no_operator() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
+    // The new server receives a long log in several messages.
+    admin.run("SELECT shardman.set_zone(1, i::text) FROM generate_series(1, 900) AS i")?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    // The server stops taking itself for a copy when it rewrites this file.
+    let origin = || std::fs::read_to_string(standby.directory.join("shardman/origin"));
+    let (copied, deadline) = (origin()?, Instant::now() + BOUND);
+    cluster.on_node("kill", 3)?;
+    while origin()? == copied {
+        ensure!(Instant::now() < deadline, "the standby has not joined");
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    standby.kill()?;
+    eventually("the server starts again", BOUND, || standby.start().map(Some))?;
+    until(&admin, "count(*) = 3 FROM shardman.nodes WHERE state = 'active'")?;
     ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
     Ok(())
 }
