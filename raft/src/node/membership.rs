@@ -23,14 +23,22 @@ const CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 impl Member {
     /// See [`crate::Request::AddMember`].
     pub(super) async fn add_member(&self, node: NodeRecord) -> Result<Response, RaftError> {
+        let id = raft_id(node.id);
+        {
+            let _one_at_a_time = self.membership.lock().await;
+            self.settle().await?;
+            if self.members().get_node(&id).is_none() {
+                let nodes = [(id, BasicNode::new(node.connstr))].into();
+                self.change(ChangeMembers::AddNodes(nodes), true).await?;
+            }
+        }
+        // Other changes go on meanwhile: a server that crashes now has to be removed before it can join again.
+        self.caught_up(id).await?;
         let _one_at_a_time = self.membership.lock().await;
         self.settle().await?;
-        let id = raft_id(node.id);
         if self.members().get_node(&id).is_none() {
-            let nodes = [(id, BasicNode::new(node.connstr))].into();
-            self.change(ChangeMembers::AddNodes(nodes), true).await?;
+            return Err(RaftError::Removed { node: node.id });
         }
-        self.caught_up(id).await?;
         let voters: BTreeSet<_> = self.members().voter_ids().collect();
         if voters.len() < FEW_VOTERS && !voters.contains(&id) {
             self.change(ChangeMembers::AddVoterIds([id].into()), true).await?;

@@ -215,3 +215,22 @@ fn a_member_may_be_added_twice() {
     assert_eq!(stage.node(2).call(Request::AddMember { node: record(2) }), Ok(Response::Done));
     assert_eq!(stage.node(1).status().voters, ids([1, 2]));
 }
+
+#[test]
+fn a_member_that_does_not_catch_up_holds_up_no_other_change() {
+    let stage = Stage::outside(3);
+    stage.found();
+    stage.join(2);
+    let first = stage.node(1);
+    first.admit(3);
+    std::thread::scope(|scope| {
+        let adding = scope.spawn(|| first.call(Request::AddMember { node: record(3) }));
+        eventually("node 3 is a learner", || (first.status().learners == ids([3])).then_some(()));
+        first.done(Request::RemoveMember { node: NodeId(3) });
+        assert!(!adding.is_finished(), "the removal has waited for the addition");
+        stage.node(3).done(Request::Adopt { identity: identity(3) });
+        first.done(Request::AddMember { node: record(3) });
+        assert_eq!(adding.join().expect("no panic"), Ok(Response::Done));
+    });
+    assert_eq!(first.status().voters, ids([1, 2, 3]));
+}
