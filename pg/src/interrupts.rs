@@ -1,5 +1,7 @@
-//! Cancel and terminate requests.
+//! Cancel and terminate requests, and the signals of timeouts.
 #![allow(unsafe_code)]
+
+use std::ffi::c_int;
 
 use pgrx::pg_sys;
 
@@ -33,4 +35,46 @@ pub fn is_cancel_or_termination_pending() -> bool {
 /// back) if one says so. Call with no lease or borrow held.
 pub fn check_for_interrupts() {
     pgrx::check_for_interrupts();
+}
+
+/// The set of these signals.
+pub fn signal_set(signals: impl IntoIterator<Item = c_int>) -> libc::sigset_t {
+    // SAFETY: `sigemptyset` initialises the local set.
+    unsafe {
+        let mut set = std::mem::zeroed();
+        libc::sigemptyset(&mut set);
+        for signal in signals {
+            libc::sigaddset(&mut set, signal);
+        }
+        set
+    }
+}
+
+/// Keeps timeouts from setting this process's latch until it is dropped, which resets the latch.
+///
+/// PostgreSQL leaves the kernel's timer running when a timeout is disabled, and sets the latch when the signal comes.
+pub(crate) struct DeferredTimeouts {
+    former_mask: libc::sigset_t,
+}
+
+impl DeferredTimeouts {
+    pub(crate) fn begin() -> Self {
+        let mut former_mask = signal_set([]);
+        // SAFETY: both sets are local and initialised.
+        unsafe {
+            libc::pthread_sigmask(libc::SIG_BLOCK, &signal_set([libc::SIGALRM]), &mut former_mask)
+        };
+        Self { former_mask }
+    }
+}
+
+impl Drop for DeferredTimeouts {
+    fn drop(&mut self) {
+        // SAFETY: the set is initialised, and `MyLatch` belongs to this process. A pending signal is handled before
+        // `pthread_sigmask` returns.
+        unsafe {
+            libc::pthread_sigmask(libc::SIG_SETMASK, &self.former_mask, std::ptr::null_mut());
+            pg_sys::ResetLatch(pg_sys::MyLatch);
+        }
+    }
 }

@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 use crate::compat::{self, raw};
 use crate::error::report::Report;
+use crate::interrupts::DeferredTimeouts;
 use crate::query;
 use crate::session;
 use crate::transaction::{catching_errors, in_transaction};
@@ -150,7 +151,15 @@ pub fn wait(event: WaitEvent, time: Duration) -> bool {
 
 /// Waits between two passes of a worker, outside of a transaction. A cancel request ends the wait but not the worker.
 pub fn idle(time: Duration) {
-    if let Err(report) = catching_errors(|| Ok(wait(WaitEvent::WorkerIdle, time))) {
+    let waited = catching_errors(|| {
+        // A pass that has waited for another node has used a timeout, whose signal would start the next pass.
+        let deferred = DeferredTimeouts::begin();
+        wait(WaitEvent::WorkerIdle, time);
+        drop(deferred);
+        pgrx::check_for_interrupts();
+        Ok(())
+    });
+    if let Err(report) = waited {
         debug1!("shardman: an idle worker was interrupted: {}", report.message);
     }
 }

@@ -1,10 +1,10 @@
 //! What a crash between the phases of a commit leaves behind is finished by
 //! itself, by the node that coordinated it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use regress::{ORDINARY_ROLE, Session, TestCluster, eventually};
+use regress::{Moment, ORDINARY_ROLE, Session, TestCluster, eventually};
 
 const BOUND: Duration = Duration::from_secs(60);
 pub const TABLE: &str =
@@ -240,5 +240,24 @@ fn killing_nodes_during_transfers_keeps_the_sum_and_leaves_nothing_prepared() ->
         let sum = cluster.session(node)?.integer("SELECT sum(balance) FROM account")?;
         assert_eq!(sum, 60_000, "seen from node {node}");
     }
+    Ok(())
+}
+
+#[test]
+fn recovery_rests_between_passes_although_it_has_waited_for_answers() -> anyhow::Result<()> {
+    const LISTING: &str = "pg_prepared_xacts";
+    let cluster = TestCluster::with_proxies(2)?;
+    cluster.proxy(2).delay(LISTING, Duration::from_millis(20));
+    let await_listing = || {
+        let listing = cluster.proxy(2).stop_at(LISTING, Moment::Request);
+        listing.wait(BOUND).map(|()| listing.release())
+    };
+    // The first pass comes two seconds after the start in any case.
+    await_listing()?;
+    let begun = Instant::now();
+    // Both nodes ask node 2, so one of them does so three times.
+    (0..5).try_for_each(|_| await_listing())?;
+    let elapsed = begun.elapsed();
+    assert!(elapsed >= Duration::from_secs(3), "{elapsed:?}");
     Ok(())
 }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pg::clock;
 use pg::compat::{self, raw};
+use pg::interrupts::signal_set;
 use pgrx::prelude::*;
 
 use crate::node::{serving, unconfirmed_commits};
@@ -46,7 +47,11 @@ pub fn defer() {
     // are blocked by then, and a signal that is raised again sets its flag when it is unblocked.
     unsafe {
         let mut former = std::mem::zeroed();
-        libc::pthread_sigmask(libc::SIG_BLOCK, &set_of([libc::SIGINT, libc::SIGTERM]), &mut former);
+        libc::pthread_sigmask(
+            libc::SIG_BLOCK,
+            &signal_set([libc::SIGINT, libc::SIGTERM]),
+            &mut former,
+        );
         FORMER_MASK.set(Some(former));
         for (flag, signal) in [
             (&raw mut pg_sys::QueryCancelPending, libc::SIGINT),
@@ -74,25 +79,12 @@ pub fn resume() {
     // before `pthread_sigmask` returns.
     unsafe {
         let was_open = |signal: &c_int| libc::sigismember(&former, *signal) == 0;
-        let blocked = set_of([libc::SIGINT, libc::SIGTERM].into_iter().filter(was_open));
+        let blocked = signal_set([libc::SIGINT, libc::SIGTERM].into_iter().filter(was_open));
         libc::pthread_sigmask(libc::SIG_UNBLOCK, &blocked, std::ptr::null_mut());
         let is_backend = pg_sys::MyBackendType == pg_sys::BackendType::B_BACKEND;
         if is_backend && pg_sys::ActivePortal.is_null() {
             (&raw mut pg_sys::QueryCancelPending).write_volatile(0);
         }
-    }
-}
-
-#[allow(unsafe_code)]
-fn set_of(signals: impl IntoIterator<Item = c_int>) -> libc::sigset_t {
-    // SAFETY: `sigemptyset` initialises the local set.
-    unsafe {
-        let mut set = std::mem::zeroed();
-        libc::sigemptyset(&mut set);
-        for signal in signals {
-            libc::sigaddset(&mut set, signal);
-        }
-        set
     }
 }
 
@@ -103,7 +95,7 @@ unsafe extern "C-unwind" fn check_termination() {
     // SAFETY: only atomics, the clock and async-signal-safe calls are used; `die` is PostgreSQL's own
     // handler of SIGTERM. A process that commits has a PGPROC.
     unsafe {
-        let mut pending = set_of([]);
+        let mut pending = signal_set([]);
         libc::sigpending(&mut pending);
         if libc::sigismember(&pending, libc::SIGTERM) != 1 {
             return;
