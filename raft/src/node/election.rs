@@ -78,7 +78,8 @@ impl Member {
             && last >= self.journal.last()
     }
 
-    fn election_postponed(&self) -> Instant {
+    /// When this node last heard a leader, led, voted or stood for election.
+    pub(super) fn election_postponed(&self) -> Instant {
         *self.election_postponed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -45,8 +45,10 @@ impl Member {
     /// Whether this voter has lost its leader, or as the leader its majority, which may have elected another one.
     fn is_without_leader(&self) -> bool {
         let metrics = self.metrics();
-        let misses_majority = quorum_silence(&metrics).is_some_and(|it| it > self.timing.election);
-        self.misses_leader() || metrics.state.is_leader() && misses_majority
+        // A leader that is cut off right after its election never gets an acknowledgement.
+        let silence =
+            quorum_silence(&metrics).unwrap_or_else(|| self.election_postponed().elapsed());
+        self.misses_leader() || metrics.state.is_leader() && silence > self.timing.election
     }
 
     fn state(&self) -> RaftState {
