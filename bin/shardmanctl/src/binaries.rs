@@ -59,10 +59,11 @@ impl Binaries {
     }
 
     fn major_version(&self) -> anyhow::Result<u32> {
-        let output = Command::new(self.program("postgres"))
+        // The server's program takes several times as long to load.
+        let output = Command::new(self.program("pg_ctl"))
             .arg("--version")
             .output()
-            .context("could not run postgres --version")?;
+            .context("could not run pg_ctl --version")?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         parse_major(&text).with_context(|| format!("could not read a version from \"{text}\""))
     }

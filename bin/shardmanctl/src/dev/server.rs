@@ -140,6 +140,8 @@ impl Server<'_> {
         Processes::forget_zombie(&self.dir.join(socket_lock))?;
         self.check_port()?;
         let mut pg_ctl = self.pg_ctl("start", timeout);
+        // With the path, pg_ctl does not run the program a first time to check its version.
+        pg_ctl.arg("-p").arg(self.binaries.program("postgres"));
         pg_ctl.arg("--log").arg(self.log_file());
         if let Err(error) = run(pg_ctl, "pg_ctl start") {
             let (number, tail) = (self.node.number, self.log_tail());
