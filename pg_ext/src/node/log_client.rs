@@ -19,7 +19,9 @@ use raft::{
 };
 
 use super::identity;
-use crate::timeouts::{CATALOG_APPLY_TIMEOUT, METADATA_REQUEST_TIMEOUT, METADATA_WAIT_TIMEOUT};
+use crate::timeouts::{
+    CATALOG_APPLY_TIMEOUT, METADATA_REQUEST_TIMEOUT, METADATA_WAIT_TIMEOUT, SERVING_POLL_INTERVAL,
+};
 
 /// The hint for a server that was removed from its cluster. Its rows may be the only ones.
 const KEEPS_ROWS: &str = "The rows of its partitions are still in schema shardman_data of this server. shardman.leave_cluster() forgets the cluster and keeps them, to be copied to where they are needed.";
@@ -53,6 +55,25 @@ pub fn ask_showing(event: WaitEvent, request: &Request) -> Result<Response, Repo
 /// Sends a request and waits for the answer. The inner error is the metadata log's own answer.
 pub fn try_ask(request: &Request) -> Result<Result<Response, RaftError>, Report> {
     exchange(WaitEvent::MetadataLog, request)
+}
+
+/// Proposes a command once, and waits for the answer only while `may_wait` holds. Afterwards the outcome is unknown.
+pub fn propose_while(
+    command: MetadataCommand,
+    may_wait: impl Fn() -> bool,
+) -> Result<Response, Report> {
+    let (event, deadline) = (WaitEvent::MetadataLog, Instant::now() + METADATA_REQUEST_TIMEOUT);
+    let bytes = encode_request(&Request::Propose(command)).map_err(log_error)?;
+    // The connection is not kept, so that no later request reads this one's answer.
+    let mut connection = Connection::open().map_err(unreachable_worker)?;
+    connection.send(event, &bytes, deadline).map_err(unreachable_worker)?;
+    while may_wait() && Instant::now() < deadline {
+        match connection.receive(event, Instant::now() + SERVING_POLL_INTERVAL) {
+            Err(error) if error.kind() == ErrorKind::TimedOut => {}
+            answer => return answer.map_err(unreachable_worker)?.map_err(log_error),
+        }
+    }
+    Err(log_error(RaftError::OutcomeUnknown))
 }
 
 /// Repeats a proposal whose answer was lost with a leader, if that does no harm.
@@ -123,9 +144,19 @@ impl Connection {
     fn call(
         &mut self,
         event: WaitEvent,
-        mut request: &[u8],
+        request: &[u8],
     ) -> std::io::Result<Result<Response, RaftError>> {
         let deadline = Instant::now() + METADATA_REQUEST_TIMEOUT;
+        self.send(event, request, deadline)?;
+        self.receive(event, deadline)
+    }
+
+    fn send(
+        &mut self,
+        event: WaitEvent,
+        mut request: &[u8],
+        deadline: Instant,
+    ) -> std::io::Result<()> {
         while !request.is_empty() {
             match self.stream.write(request) {
                 Ok(written) => request = &request[written..],
@@ -135,6 +166,15 @@ impl Connection {
                 Err(error) => return Err(error),
             }
         }
+        Ok(())
+    }
+
+    /// Reads an answer. After a timeout, another call goes on with the same one.
+    fn receive(
+        &mut self,
+        event: WaitEvent,
+        deadline: Instant,
+    ) -> std::io::Result<Result<Response, RaftError>> {
         let mut chunk = [0; 8192];
         loop {
             match self.reader.next_frame() {

@@ -94,14 +94,14 @@ impl FollowerMonitor {
         {
             return rest;
         }
-        self.last_check = Some(Instant::now());
+        let begun = *self.last_check.insert(Instant::now());
         let done = in_transaction(|| self.check_followers());
         let has_followers = self.last_error.note("could not look after this node's standby", done);
         if let Some(has_followers) = has_followers {
             self.interval =
                 if has_followers { FOLLOWER_CHECK_INTERVAL } else { FOLLOWER_IDLE_CHECK_INTERVAL };
         }
-        self.interval
+        self.interval.saturating_sub(begun.elapsed())
     }
 
     /// Checks the followers and takes the next step. Returns whether there are any.
@@ -224,7 +224,9 @@ impl FollowerMonitor {
                 MetadataCommand::Standby { node, command }
             }
         };
-        match log_client::ask(&Request::Propose(command))? {
+        // A node that is cut off gets no answer, and has to terminate its clients in time.
+        let may_wait = || self.supervisor.is_cut_off() || !serving::may_be_failed_over();
+        match log_client::propose_while(command, may_wait)? {
             Response::Proposed { outcome: Outcome::Applied, .. } => {
                 self.supervisor.end_note();
                 let how = if is_in_sync { "is in sync" } else { "is not in sync any more" };

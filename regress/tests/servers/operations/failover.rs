@@ -316,6 +316,21 @@ fn a_node_that_was_cut_off_comes_back_if_nothing_takes_its_place() -> anyhow::Re
     Ok(())
 }
 
+#[test]
+fn a_cut_off_node_disconnects_its_clients_while_it_reports_its_lost_standby() -> anyhow::Result<()>
+{
+    let cluster = TestCluster::with_proxies(3)?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    cluster.superuser(1)?.run("SELECT shardman.transfer_leadership(1)")?;
+    let client = cluster.session(3)?;
+    standby.kill()?;
+    let _cut = cluster.cut_off(3);
+    // The log takes ten seconds to say that it has no leader. A failover may begin after four.
+    let slept = client.run("SELECT pg_sleep(9)");
+    ensure!(code_of(&slept) == Some("57P01"), "{slept:?}");
+    Ok(())
+}
+
 /// Many rounds, with each node as the victim, then some in order.
 #[test]
 #[ignore = "takes ten minutes"]
