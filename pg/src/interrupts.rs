@@ -50,31 +50,39 @@ pub fn signal_set(signals: impl IntoIterator<Item = c_int>) -> libc::sigset_t {
     }
 }
 
-/// Keeps timeouts from setting this process's latch until it is dropped, which resets the latch.
-///
-/// PostgreSQL leaves the kernel's timer running when a timeout is disabled, and sets the latch when the signal comes.
-pub(crate) struct DeferredTimeouts {
+/// Blocks signals in this thread until it is dropped. Those that have come meanwhile are handled then.
+pub struct BlockedSignals {
     former_mask: libc::sigset_t,
 }
 
-impl DeferredTimeouts {
-    pub(crate) fn begin() -> Self {
+impl BlockedSignals {
+    /// Blocks every signal that can be blocked.
+    pub fn all() -> Self {
+        let mut set = signal_set([]);
+        // SAFETY: the set is local and initialised.
+        unsafe { libc::sigfillset(&mut set) };
+        Self::block(&set)
+    }
+
+    /// Blocks the signal of timeouts. PostgreSQL leaves the kernel's timer running when a timeout is disabled, and sets
+    /// the latch when the signal comes.
+    pub fn timeouts() -> Self {
+        Self::block(&signal_set([libc::SIGALRM]))
+    }
+
+    fn block(set: &libc::sigset_t) -> Self {
         let mut former_mask = signal_set([]);
-        // SAFETY: both sets are local and initialised.
-        unsafe {
-            libc::pthread_sigmask(libc::SIG_BLOCK, &signal_set([libc::SIGALRM]), &mut former_mask)
-        };
+        // SAFETY: both sets are initialised.
+        unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, set, &mut former_mask) };
         Self { former_mask }
     }
 }
 
-impl Drop for DeferredTimeouts {
+impl Drop for BlockedSignals {
     fn drop(&mut self) {
-        // SAFETY: the set is initialised, and `MyLatch` belongs to this process. A pending signal is handled before
-        // `pthread_sigmask` returns.
+        // SAFETY: the set is initialised.
         unsafe {
-            libc::pthread_sigmask(libc::SIG_SETMASK, &self.former_mask, std::ptr::null_mut());
-            pg_sys::ResetLatch(pg_sys::MyLatch);
-        }
+            libc::pthread_sigmask(libc::SIG_SETMASK, &self.former_mask, std::ptr::null_mut())
+        };
     }
 }

@@ -74,9 +74,16 @@ pub fn pause(event: WaitEvent, time: Duration) {
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
     // SAFETY: `MyLatch` belongs to this process for as long as it runs.
     unsafe {
-        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, time.as_millis() as i64, event.id());
-        pg_sys::ResetLatch(pg_sys::MyLatch);
-    }
+        pg_sys::WaitLatch(pg_sys::MyLatch, events as i32, time.as_millis() as i64, event.id())
+    };
+    reset_latch();
+}
+
+/// Resets this process's latch, and acts on the interrupts that may have set it.
+#[allow(unsafe_code)]
+pub(crate) fn reset_latch() {
+    // SAFETY: `MyLatch` belongs to this process for as long as it runs.
+    unsafe { pg_sys::ResetLatch(pg_sys::MyLatch) };
     pgrx::check_for_interrupts();
 }
 

@@ -12,11 +12,11 @@ use pgrx::prelude::*;
 
 use crate::compat::{self, raw};
 use crate::error::report::Report;
-use crate::interrupts::DeferredTimeouts;
+use crate::interrupts::BlockedSignals;
 use crate::query;
 use crate::session;
 use crate::transaction::{catching_errors, in_transaction};
-use crate::wait::{WaitEvent, pause};
+use crate::wait::{WaitEvent, pause, reset_latch};
 
 /// Exports the main function of a background worker under `$name`, by which PostgreSQL finds it.
 #[macro_export]
@@ -153,10 +153,10 @@ pub fn wait(event: WaitEvent, time: Duration) -> bool {
 pub fn idle(time: Duration) {
     let waited = catching_errors(|| {
         // A pass that has waited for another node has used a timeout, whose signal would start the next pass.
-        let deferred = DeferredTimeouts::begin();
+        let blocked = BlockedSignals::timeouts();
         wait(WaitEvent::WorkerIdle, time);
-        drop(deferred);
-        pgrx::check_for_interrupts();
+        drop(blocked);
+        reset_latch();
         Ok(())
     });
     if let Err(report) = waited {

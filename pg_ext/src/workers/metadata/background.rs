@@ -3,6 +3,7 @@
 use cluster::restored_server;
 use crossbeam_channel::Receiver;
 use pg::OrRaise;
+use pg::interrupts::BlockedSignals;
 use pg::wait::WaitEvent;
 use pgrx::prelude::*;
 use raft::{Event, Level};
@@ -55,7 +56,10 @@ fn serve_log() {
     let limits = config.limits.clone();
     limits.set_lease(settings::lease_timeout());
     limits.set_node_timeout(settings::node_timeout());
-    let spawned = with_signals_blocked(|| raft::spawn(config));
+    // The thread inherits the mask, so that PostgreSQL's handlers run in the main thread only.
+    let blocked = BlockedSignals::all();
+    let spawned = raft::spawn(config);
+    drop(blocked);
     let thread = match spawned {
         Ok(thread) => thread,
         Err(error) => error!("could not start the metadata log: {error}"),
@@ -147,19 +151,4 @@ fn wait(wake_up: &WakeUp, timeout_ms: Option<i64>) {
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
     pgrx::check_for_interrupts();
-}
-
-/// Runs `f` with all signals blocked: threads that it starts inherit that, so
-/// that PostgreSQL's handlers run in the main thread only.
-#[allow(unsafe_code)]
-fn with_signals_blocked<R>(f: impl FnOnce() -> R) -> R {
-    // SAFETY: plain libc calls on local signal sets.
-    unsafe {
-        let (mut all, mut before) = (std::mem::zeroed(), std::mem::zeroed());
-        libc::sigfillset(&mut all);
-        libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
-        let result = f();
-        libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut());
-        result
-    }
 }
