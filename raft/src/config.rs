@@ -33,8 +33,8 @@ pub struct Config {
     pub snapshot_after: u64,
     /// The server's current incarnation.
     pub incarnation: Incarnation,
-    /// Whether this data directory has run an incarnation. If the log knows one that it has not, another copy of the
-    /// directory ran it.
+    /// Whether this data directory has run an incarnation, or has replaced the server that did. If the log knows any
+    /// other, another copy of the directory ran it.
     pub remembers: Box<dyn Fn(Incarnation) -> io::Result<bool> + Send + Sync>,
     /// Whether the data directory was made from a copy since it last took part: by a
     /// promotion or a restore.

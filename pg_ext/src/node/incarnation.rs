@@ -129,6 +129,12 @@ pub fn is_remembered(incarnation: Incarnation) -> io::Result<bool> {
     Ok(incarnation == current_incarnation() || read_incarnations()?.contains(&incarnation.0))
 }
 
+/// Whether this data directory has had `incarnation`, or has replaced the node since. A log that lacks the server's
+/// first start as the node still names one of the former server.
+pub fn is_own_or_replaced(incarnation: Incarnation) -> io::Result<bool> {
+    Ok(is_remembered(incarnation)? || is_forgotten(incarnation)?)
+}
+
 /// Records the current incarnation if that failed at the server's start: the metadata log must not know one that this
 /// data directory does not.
 pub fn ensure_incarnation_recorded() -> io::Result<()> {

@@ -126,6 +126,8 @@ async fn begin_incarnation(member: Arc<Member>, announcer: Arc<Announcer>) {
                 let reason = RaftError::OldCopy { node };
                 return announcer.send(Event::Failed(reason.to_string()));
             }
+            // A restart must find the log in which this server has replaced the node, not its beginning.
+            member.journal.remembered(applied.index.0).await;
             if let Err(error) = (member.server.caught_up)() {
                 return announcer.send(Event::Failed(RaftError::storage(error).to_string()));
             }

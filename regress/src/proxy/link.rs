@@ -9,7 +9,7 @@ use super::deafness::set_deaf;
 use super::framing::{Framing, Message, Side};
 use super::server::Orders;
 use super::statements::{Statements, asks_for_ready, origin};
-use super::stop::{Held, Moment};
+use super::stop::{Held, Moment, Sent};
 
 /// What the metadata log sends to other nodes all the time; its connections
 /// are not counted.
@@ -110,6 +110,10 @@ impl Link {
             Event::Message(message) => match statements.run_by(message) {
                 Some(sql) => self.request(&sql, message, orders),
                 None if message.kind == 0 && self.is_refused(message, orders) => false,
+                None if message.kind == b'B' && self.lock().is_log_traffic => {
+                    let parameters = String::from_utf8_lossy(message.body());
+                    orders.stops_for(Sent::LogMessage(&parameters)).iter().all(|stop| stop.hold())
+                }
                 None => {
                     self.lock().note_request(message);
                     true
@@ -134,7 +138,7 @@ impl Link {
 
     /// What is to happen before a statement reaches the server; false to cut.
     fn request(&self, sql: &str, message: &Message, orders: &Orders) -> bool {
-        for stop in orders.stops_for(sql) {
+        for stop in orders.stops_for(Sent::Sql(sql)) {
             let mut state = self.lock();
             if state.is_over {
                 // Nobody gets this request; the stop is for one that somebody gets.

@@ -10,7 +10,7 @@ use anyhow::Context;
 
 use super::deafness::set_deaf;
 use super::link::Link;
-use super::stop::{Held, Moment, Stop};
+use super::stop::{Held, Moment, Sent, Sought, Stop};
 
 /// A running proxy: passes everything on, counts round trips, holds or delays
 /// the messages it is told to. Dropped, it takes no more connections.
@@ -100,12 +100,17 @@ impl Proxy {
 
     /// Holds the next message that runs SQL with `part` in it, once.
     pub fn stop_at(&self, part: &str, moment: Moment) -> Stop {
-        self.stop(Stop::new(part, false, moment))
+        self.stop(Stop::new(part, Sought::InSql, moment))
     }
 
     /// The same for SQL that is this text and no more.
     pub fn stop_at_exactly(&self, sql: &str, moment: Moment) -> Stop {
-        self.stop(Stop::new(sql, true, moment))
+        self.stop(Stop::new(sql, Sought::AsWholeSql, moment))
+    }
+
+    /// Holds the next message of the metadata log with `part` in it before the server gets it, once.
+    pub fn stop_log_at(&self, part: &str) -> Stop {
+        self.stop(Stop::new(part, Sought::InLogMessage, Moment::Request))
     }
 
     fn stop(&self, (stop, held): (Stop, Arc<Held>)) -> Stop {
@@ -167,10 +172,10 @@ impl Drop for Proxy {
 
 impl Orders {
     /// The stops that this text meets; each is met once.
-    pub fn stops_for(&self, sql: &str) -> Vec<Arc<Held>> {
+    pub fn stops_for(&self, sent: Sent<'_>) -> Vec<Arc<Held>> {
         let mut stops = lock(&self.stops);
         let (met, left) =
-            std::mem::take(&mut *stops).into_iter().partition(|stop| stop.waits_for(sql));
+            std::mem::take(&mut *stops).into_iter().partition(|stop| stop.waits_for(sent));
         *stops = left;
         met
     }

@@ -23,6 +23,22 @@ enum State {
     Cut,
 }
 
+/// Where a stop looks for its text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sought {
+    InSql,
+    AsWholeSql,
+    /// In the JSON that a member of the metadata log sends.
+    InLogMessage,
+}
+
+/// The text of a message on its way to the server.
+#[derive(Clone, Copy)]
+pub enum Sent<'a> {
+    Sql(&'a str),
+    LogMessage(&'a str),
+}
+
 /// One message to hold: the first that runs a text with `part` in it. Dropped,
 /// it lets the message go.
 pub struct Stop {
@@ -32,17 +48,17 @@ pub struct Stop {
 /// The proxy's end of a [`Stop`].
 pub struct Held {
     part: String,
-    is_whole: bool,
+    sought: Sought,
     moment: Moment,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Stop {
-    pub(super) fn new(part: &str, is_whole: bool, moment: Moment) -> (Self, Arc<Held>) {
+    pub(super) fn new(part: &str, sought: Sought, moment: Moment) -> (Self, Arc<Held>) {
         let shared = Arc::new(Held {
             part: part.to_owned(),
-            is_whole,
+            sought,
             moment,
             state: Mutex::new(State::Set),
             changed: Condvar::new(),
@@ -105,8 +121,14 @@ impl Held {
     }
 
     /// Whether it waits for a request with this text.
-    pub fn waits_for(&self, sql: &str) -> bool {
-        let is_meant = if self.is_whole { sql == self.part } else { sql.contains(&self.part) };
+    pub fn waits_for(&self, sent: Sent<'_>) -> bool {
+        let is_meant = match (self.sought, sent) {
+            (Sought::AsWholeSql, Sent::Sql(sql)) => sql == self.part,
+            (Sought::InSql, Sent::Sql(text)) | (Sought::InLogMessage, Sent::LogMessage(text)) => {
+                text.contains(&self.part)
+            }
+            _ => false,
+        };
         is_meant && *self.lock() == State::Set
     }
 

@@ -50,7 +50,7 @@ fn serve_log() {
     config.others = server_state::known_members().or_raise();
     config.credentials = credential::known_credentials().or_raise();
     config.incarnation = incarnation::current_incarnation();
-    config.remembers = Box::new(incarnation::is_remembered);
+    config.remembers = Box::new(incarnation::is_own_or_replaced);
     config.is_wanted = Box::new(schema_change::is_wanted);
     config.renew_lease = Box::new(serving::renew_lease);
     let limits = config.limits.clone();

@@ -139,11 +139,14 @@ fn two_standbys_are_promoted_one_after_the_other() -> anyhow::Result<()> {
 
 #[test]
 fn a_promoted_standby_that_crashes_while_it_joins_needs_no_operator() -> anyhow::Result<()> {
-    let cluster = TestCluster::up(3)?;
+    let cluster = TestCluster::with_proxies(3)?;
     let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
     // The new server receives a long log in several messages.
     admin.run("SELECT shardman.set_zone(1, i::text) FROM generate_series(1, 900) AS i")?;
     let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    admin.run(&format!("SELECT shardman.transfer_leadership({})", cluster.member_id(1)?))?;
+    // The last start of the node that the new server finds in its log is thus that of the old one.
+    let start = cluster.proxy(1).stop_log_at("begin_life");
     // The server stops taking itself for a copy when it rewrites this file.
     let origin = || std::fs::read_to_string(standby.directory.join("shardman/origin"));
     let (copied, deadline) = (origin()?, Instant::now() + BOUND);
@@ -153,6 +156,7 @@ fn a_promoted_standby_that_crashes_while_it_joins_needs_no_operator() -> anyhow:
         std::thread::sleep(Duration::from_micros(200));
     }
     standby.kill()?;
+    start.cut();
     eventually("the server starts again", BOUND, || standby.start().map(Some))?;
     until(&admin, "count(*) = 3 FROM shardman.nodes WHERE state = 'active'")?;
     ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1000);
