@@ -2,8 +2,8 @@
 //! nodes at the same time, each over its own partitions.
 //!
 //! Planning: `rewrite` goes through the queries of a statement. What `apart` finds each node can do
-//! by itself is cut in two by `split`: the *fragment*, a subquery that is sent to the nodes (`lift`
-//! says which expressions go along), and what is made of its rows here. PostgreSQL plans the
+//! by itself is cut in two by `split`, in one of the ways of `parts`: the *fragment*, a subquery that is sent to
+//! the nodes (`lift` says which expressions go along), and what is made of its rows here. PostgreSQL plans the
 //! rest, the fragment for this node's own partitions included (`own_partitions` leaves out the
 //! others), and `path` puts a plan node on top that adds the rows of the other nodes. `states`
 //! has aggregates that are begun there finished here. `outer_joins` and `decorrelation` make queries of
@@ -36,6 +36,7 @@ mod meeting;
 mod order;
 mod outer_joins;
 mod own_partitions;
+mod parts;
 mod path;
 mod path_hook;
 mod plan_cache;
