@@ -520,8 +520,15 @@ pub fn check_membership() -> Result<(), Report> {
     }
     let reason = format!("Reason: {refusal}.");
     let mut report = log_client::log_error(refusal).detail(reason);
-    report.message = "this server does not serve sharded and replicated tables".into();
+    report.message = NOT_THE_NODE.into();
     Err(report)
+}
+
+const NOT_THE_NODE: &str = "this server does not serve sharded and replicated tables";
+
+/// Whether an error's message is that of [`check_membership`] on another server. Raises nothing.
+pub fn is_refusal_of_other_server(message: &[u8]) -> bool {
+    message == NOT_THE_NODE.as_bytes() && is_serving()
 }
 
 /// Has a client or a node session wait, with a timeout, until the other nodes have recognised this server, or fail.

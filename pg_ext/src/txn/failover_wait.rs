@@ -58,7 +58,8 @@ pub fn may_utility_wait() -> bool {
 pub enum Cause {
     /// A node could not be reached, or a failover needed the statement's locks.
     Outage,
-    /// A node has been started or promoted and does not serve yet, or lacks its lease during an election.
+    /// A node has been started or promoted and does not serve yet, or lacks its lease during an election; or a
+    /// restored server answers at its address.
     NotServing,
     /// A partition has moved, its replica was promoted, or replicated tables have got or lost a copy. This node's
     /// catalogue follows in a moment.
@@ -78,6 +79,9 @@ impl Cause {
                 // The clients of a server that may have been replaced have to go to another one.
                 let is_replaced = serving::has_stepped_down() || serving::may_be_failed_over();
                 (!is_replaced).then_some(Cause::NotServing)
+            }
+            SqlState::WRONG_STATE if serving::is_refusal_of_other_server(message) => {
+                Some(Cause::NotServing)
             }
             SqlState::SERIALIZATION_FAILURE if is_about_move(message) => Some(Cause::Moved),
             SqlState::SERIALIZATION_FAILURE => outages::going_on().next().map(|_| Cause::Outage),

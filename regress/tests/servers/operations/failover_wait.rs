@@ -13,7 +13,7 @@ use super::promotion::{
 use crate::waiting::{code_of, pause_worker, until};
 
 /// Longer than any failover on a busy machine.
-const PATIENT: &str = "SET shardman.failover_wait = '50s'";
+pub const PATIENT: &str = "SET shardman.failover_wait = '50s'";
 
 pub type Client<'a> = &'a (dyn Fn(&mut Session, i64) -> anyhow::Result<()> + Sync);
 

@@ -4,11 +4,11 @@ use anyhow::ensure;
 use regress::{Failpoint, Session, TestCluster, eventually, keys_on_node};
 
 use super::bank::BOUND;
-use super::failover_wait::cluster_without_replicas;
+use super::failover_wait::{PATIENT, cluster_without_replicas};
 use super::fault_matrix::all_is_well;
 use super::promotion::{T, cluster_of, ensure_changed};
 use super::server::Server;
-use crate::waiting::until;
+use crate::waiting::{code_of, until};
 
 const ACCEPT: &str = "SELECT shardman.accept_node(3)";
 
@@ -27,6 +27,37 @@ fn start_fenced(backup: &Server) -> anyhow::Result<String> {
         let reason = "SELECT coalesce(reason, '') FROM shardman.local_raft_status()";
         Ok(Some(backup.superuser()?.value(reason)?).filter(|it| it.contains("is not known")))
     })
+}
+
+fn set_node_timeout(cluster: &TestCluster, value: &str) -> anyhow::Result<()> {
+    [1, 2].into_iter().try_for_each(|node| {
+        let admin = cluster.superuser(node)?;
+        admin.run(&format!("ALTER SYSTEM SET shardman.node_timeout = '{value}'"))?;
+        admin.run("SELECT pg_reload_conf()")
+    })
+}
+
+#[test]
+fn a_statement_that_a_restored_server_refuses_waits_for_the_failover() -> anyhow::Result<()> {
+    let (cluster, one) = cluster_of(3)?;
+    let timeout = one.value("SHOW shardman.node_timeout")?;
+    set_node_timeout(&cluster, "0")?;
+    let (backup, key) = lose_after_backup(&cluster, &one)?;
+    start_fenced(&backup)?;
+    let read = format!("SELECT v FROM {T} WHERE id = {key}");
+    // The clients of the restored server itself have nothing to wait for.
+    let own = backup.superuser()?;
+    own.run(PATIENT)?;
+    own.run("SET statement_timeout = '30s'")?;
+    ensure!(code_of(&own.run(&read)) == Some("55000"));
+    one.run(PATIENT)?;
+    one.run("SET statement_timeout = '2s'")?;
+    let impatient = one.run(&read);
+    ensure!(code_of(&impatient) == Some("57014"), "{impatient:?}");
+    one.run("RESET statement_timeout")?;
+    set_node_timeout(&cluster, &timeout)?;
+    ensure!(one.integer(&read)? == 1);
+    Ok(())
 }
 
 #[test]
@@ -66,10 +97,7 @@ fn an_old_backup_takes_no_part_in_a_schema_change() -> anyhow::Result<()> {
     let cluster = cluster_without_replicas()?;
     let one = cluster.session(1)?;
     // The node is not marked down, so the change is sent to its address.
-    for node in [1, 2] {
-        cluster.superuser(node)?.run("ALTER SYSTEM SET shardman.node_timeout = 0")?;
-        cluster.superuser(node)?.run("SELECT pg_reload_conf()")?;
-    }
+    set_node_timeout(&cluster, "0")?;
     let (backup, key) = lose_after_backup(&cluster, &one)?;
     start_fenced(&backup)?;
     let refusal = one.failure(&format!("ALTER TABLE {T} ADD CHECK (v = 0)"))?;
