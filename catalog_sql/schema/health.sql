@@ -46,7 +46,16 @@ CREATE FUNCTION shardman.local_health() RETURNS jsonb
             'digest', shardman.local_digest(),
             'prepared', (SELECT coalesce(jsonb_agg(jsonb_build_object(
                                     'gid', gid, 'age', extract(epoch FROM clock_timestamp() - prepared))), '[]')
-                         FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, 'sc_')),
+                         FROM pg_prepared_xacts
+                         WHERE database = current_database()
+                           -- Those of users count if they lock a managed table: a promotion may be waiting for them.
+                           AND (starts_with(gid, 'sc_') OR transaction IN (
+                               SELECT own.transactionid
+                               FROM pg_locks AS own JOIN pg_locks AS held USING (virtualtransaction)
+                               WHERE held.relation IN (
+                                   SELECT rel FROM shardman.sharded_table
+                                   UNION ALL SELECT rel FROM shardman.replicated_table
+                                   UNION ALL SELECT oid FROM pg_class WHERE relnamespace = 'shardman_data'::regnamespace)))),
             'invalid', (SELECT coalesce(jsonb_agg(format('%I.%I', n.nspname, x.relname)), '[]')
                         FROM pg_index AS i
                              JOIN pg_class AS x ON x.oid = i.indexrelid

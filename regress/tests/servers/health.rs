@@ -41,7 +41,8 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     let (one, two) = (one?, two?);
     cluster.session(1)?.run(
         "CREATE TABLE t (id integer, s text) WITH (distributed_by = 'id', num_parts = 6);
-             CREATE INDEX t_s ON t (s)",
+             CREATE INDEX t_s ON t (s);
+             CREATE TABLE everywhere (id integer PRIMARY KEY) WITH (replicated)",
     )?;
     is_well(&one)?;
     is_well(&two)?;
@@ -76,12 +77,17 @@ fn each_fault_turns_its_row_false() -> anyhow::Result<()> {
     })?;
 
     // What is prepared and forgotten.
+    two.run("BEGIN; SELECT FROM pg_class; PREPARE TRANSACTION 'harmless'")?;
+    two.run("BEGIN; TABLE everywhere; PREPARE TRANSACTION 'obstacle'")?;
     two.run("BEGIN; CREATE TABLE forgotten (); PREPARE TRANSACTION 'sc_99_1_1_1_2'")?;
     eventually("the prepared transaction is old", BOUND, || {
         Ok(fails(&one, "no old prepared transactions", "sc_99_1_1_1_2").ok())
     })?;
     two.run("ROLLBACK PREPARED 'sc_99_1_1_1_2'")?;
+    fails(&one, "no old prepared transactions", "node 2: \"obstacle\"")?;
+    two.run("ROLLBACK PREPARED 'obstacle'")?;
     is_well(&one)?;
+    two.run("ROLLBACK PREPARED 'harmless'")?;
 
     // A setting that a restart has changed.
     let three = cluster.superuser(3)?;

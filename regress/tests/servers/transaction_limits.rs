@@ -53,7 +53,10 @@ fn prepare_transaction_is_refused_and_leaves_nothing() -> anyhow::Result<()> {
 fn a_transaction_that_has_used_a_table_with_replicas_cannot_be_prepared() -> anyhow::Result<()> {
     let cluster = TestCluster::up(2)?;
     cluster.session(1)?.run(
-        "CREATE TABLE guarded (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 1, replicas = 1)",
+        "CREATE TABLE referenced (id int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE unrelated (id int PRIMARY KEY) WITH (replicated);
+         CREATE TABLE guarded (id int PRIMARY KEY, other int REFERENCES referenced)
+             WITH (distributed_by = 'id', num_parts = 1, replicas = 1)",
     )?;
     let owner = cluster.session(1)?.integer("SELECT node_id FROM shardman.parts")?;
     let session = cluster.session(cluster.node_with_id(owner)?)?;
@@ -62,7 +65,14 @@ fn a_transaction_that_has_used_a_table_with_replicas_cannot_be_prepared() -> any
         let refused = session.failure("PREPARE TRANSACTION 'by hand'")?;
         assert!(refused.detail().is_some_and(|it| it.contains("has replicas")), "{refused:?}");
     }
-    session.run("CREATE TABLE here (i int); BEGIN; INSERT INTO here VALUES (1)")?;
+    session.run("BEGIN; TABLE referenced")?;
+    let refused = session.failure("PREPARE TRANSACTION 'by hand'")?;
+    assert!(
+        refused.detail().is_some_and(|it| it.contains("guarded, whose failover")),
+        "{refused:?}"
+    );
+    session
+        .run("CREATE TABLE here (i int); BEGIN; INSERT INTO here VALUES (1); TABLE unrelated")?;
     session.run("PREPARE TRANSACTION 'by hand'")?;
     session.run("COMMIT PREPARED 'by hand'")?;
     assert_eq!(session.integer("SELECT count(*) FROM guarded")?, 0);

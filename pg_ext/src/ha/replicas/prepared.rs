@@ -1,17 +1,20 @@
-//! A user's PREPARE TRANSACTION is refused if the transaction has used a table with replicas.
+//! A user's PREPARE TRANSACTION is refused if the transaction has used a table with replicas, or one that a foreign key
+//! ties to such a table.
 //!
 //! Replicas get a transaction when it commits, and a failover finishes only those that nodes have prepared. A user's
 //! would be committed later into partitions that the failover has replaced, and its locks would keep the node from returning.
+//! A promotion also locks the other table of each foreign key.
 
 use cluster::TableId;
 use pg::Report;
 use pg::compat::{holds_lock, relation_tag};
 use pg::relation::printed_name;
+use pg::rows::parse_all;
 use pgrx::prelude::*;
 
 use super::publisher::replica_nodes_of;
 use crate::catalog::replica_levels::levels;
-use crate::catalog::{database, is_installed, registry};
+use crate::catalog::{database, is_installed, queries, registry};
 use crate::node::session_kind::is_node_session;
 use crate::partitions::lookup::{leaves_of, partitions_here};
 
@@ -31,27 +34,53 @@ fn check() -> Result<(), Report> {
     }
     // SAFETY: the transaction is still open; the snapshot is popped below, or by the abort.
     unsafe { pg_sys::PushActiveSnapshot(pg_sys::GetLatestSnapshot()) };
-    let used = used_table_with_replicas()?;
+    let checked = check_locked_tables();
     // SAFETY: the active snapshot is the one that this function has pushed.
     unsafe { pg_sys::PopActiveSnapshot() };
-    let Some(used) = used else { return Ok(()) };
-    Err(Report::not_supported(format!(
-        "cannot PREPARE a transaction that has used table {}",
-        printed_name(used)
-    ))
-    .detail("The table has replicas, and a failover would lose the prepared transaction.")
-    .hint("Use COMMIT instead."))
+    checked
 }
 
-fn used_table_with_replicas() -> Result<Option<pg_sys::Oid>, Report> {
+fn check_locked_tables() -> Result<(), Report> {
     let (registry, levels) = (registry()?, levels()?);
+    if levels.is_empty() {
+        return Ok(());
+    }
+    let has_replicas = |rel| {
+        let Some(group) = registry.table_of(rel).map(|it| it.group_id) else { return Ok(false) };
+        levels
+            .get(&group)
+            .map_or(Ok(false), |level| Ok::<_, Report>(*level > 0 || is_published(group)?))
+    };
     for table in registry.tables().iter().filter(|it| is_locked(it.rel)) {
-        let Some(level) = levels.get(&table.group_id) else { continue };
-        if *level > 0 || is_published(table.group_id)? {
-            return Ok(Some(table.rel));
+        if has_replicas(table.rel)? {
+            return Err(Report::not_supported(format!(
+                "cannot PREPARE a transaction that has used table {}",
+                printed_name(table.rel)
+            ))
+            .detail("The table has replicas, and a failover would lose the prepared transaction.")
+            .hint("Use COMMIT instead."));
         }
     }
-    Ok(None)
+    for (used, other) in foreign_keys()?.into_iter().flat_map(|(from, to)| [(from, to), (to, from)])
+    {
+        if is_locked(used) && has_replicas(other)? {
+            return Err(Report::not_supported(format!("cannot PREPARE a transaction that has locked table {}", printed_name(used)))
+                .detail(format!("A foreign key ties it to table {}, whose failover would wait for the prepared transaction.", printed_name(other)))
+                .hint("Use COMMIT instead."));
+        }
+    }
+    Ok(())
+}
+
+/// The referencing and the referenced table of each foreign key.
+fn foreign_keys() -> Result<Vec<(pg_sys::Oid, pg_sys::Oid)>, Report> {
+    let rows = queries::read_latest(
+        pg_sys::ConstraintRelationId,
+        "SELECT conrelid, confrelid FROM pg_catalog.pg_constraint
+         WHERE contype OPERATOR(pg_catalog.=) 'f' AND conparentid OPERATOR(pg_catalog.=) 0",
+        &[],
+    )?;
+    parse_all(&rows)
 }
 
 /// Whether a partition of this node has a replica, as `create_replica()` makes them for any group.
