@@ -62,8 +62,10 @@ pub fn add(arguments: &AddStandbyArguments, output: Output) -> anyhow::Result<()
         if arguments.replace {
             // pg_rewind asks the last checkpoint for the timeline. After a promotion the next
             // one may take minutes; until then the old server would pass for up to date.
-            Member::open(source, target.connect_timeout).await?.call("CHECKPOINT", &[]).await?;
-            server.replace(output)?;
+            let node = Member::open(source, target.connect_timeout).await?;
+            node.call("CHECKPOINT", &[]).await?;
+            let timeline = node.one("SELECT timeline_id FROM pg_control_checkpoint()").await?;
+            server.replace(timeline.try_get(0)?, output)?;
         } else {
             server.copy(server.pgdata, output)?;
         }
@@ -126,17 +128,10 @@ impl Server<'_> {
         self.programs.copy(&self.source, pgdata, &["--write-recovery-conf"], look)
     }
 
-    /// Rewinds the old data directory if the WAL that pg_rewind needs is still there, or else copies everything.
-    fn replace(&self, output: Output) -> anyhow::Result<()> {
+    /// Rewinds the old data directory if that is possible, or else copies everything. The node writes `timeline`.
+    fn replace(&self, timeline: i32, output: Output) -> anyhow::Result<()> {
         self.check_old()?;
-        let mut rewind = self.programs.command("pg_rewind");
-        rewind.args(["--source-server", &self.source, "--write-recovery-conf", "--progress"]);
-        rewind.arg("--target-pgdata").arg(self.pgdata);
-        let what = format!("copying what has changed on node {}", self.node);
-        let progress = Progress::begin(what, 1, Unit::Bytes, output).announced();
-        let look = |line: &str| watch(line, |done, total| progress.set(0, done, total));
-        let Err(reason) = run_reading(rewind, "pg_rewind", look) else { return Ok(()) };
-        drop(progress);
+        let Err(reason) = self.rewind(timeline, output) else { return Ok(()) };
         output.progress(&format!("copying the whole node, since {reason:#}"));
         let new = PathBuf::from(format!("{}.new", self.pgdata.display()));
         self.copy(&new, output)?;
@@ -146,6 +141,35 @@ impl Server<'_> {
             .with_context(|| format!("could not put {} in its place", new.display()))?;
         output.progress(&format!("{} is of no more use; delete it", old.display()));
         Ok(())
+    }
+
+    fn rewind(&self, timeline: i32, output: Output) -> anyhow::Result<()> {
+        let mut rewind = self.programs.command("pg_rewind");
+        rewind.args(["--source-server", &self.source, "--write-recovery-conf", "--progress"]);
+        rewind.arg("--target-pgdata").arg(self.pgdata);
+        let what = format!("copying what has changed on node {}", self.node);
+        let progress = Progress::begin(what, 1, Unit::Bytes, output).announced();
+        let look = |line: &str| watch(line, |done, total| progress.set(0, done, total));
+        run_reading(rewind, "pg_rewind", look)?;
+        // pg_rewind takes two servers on one timeline to agree. But a base backup that is started without recovery keeps
+        // its timeline, and so does a standby that crashes at the end of its promotion.
+        let is_rewound = self.pgdata.join("backup_label").exists();
+        if !is_rewound
+            && self.control_value("Latest checkpoint's TimeLineID:")? == Some(timeline.to_string())
+        {
+            bail!(
+                "both servers are on timeline {timeline}, so pg_rewind cannot tell where they differ"
+            );
+        }
+        Ok(())
+    }
+
+    /// The value of a line of pg_controldata; `None` if the directory is no data directory.
+    fn control_value(&self, name: &str) -> anyhow::Result<Option<String>> {
+        let mut controldata = self.programs.command("pg_controldata");
+        let output = controldata.env("LC_ALL", "C").arg(self.pgdata).output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        Ok(text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned())))
     }
 
     /// The path to which the old data directory is moved.
@@ -159,13 +183,9 @@ impl Server<'_> {
         if self.kept().exists() {
             bail!(Refused(format!("{} exists; delete it first", self.kept().display())));
         }
-        let mut controldata = self.programs.command("pg_controldata");
-        let output = controldata.env("LC_ALL", "C").arg(self.pgdata).output()?;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let value = |name: &str| {
-            text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
-        };
-        if value("Database system identifier:") != Some(self.system_identifier.to_string()) {
+        if self.control_value("Database system identifier:")?
+            != Some(self.system_identifier.to_string())
+        {
             bail!(Refused(format!("{shown} is no data directory of node {}", self.node)));
         }
         let mut status = self.programs.command("pg_ctl");

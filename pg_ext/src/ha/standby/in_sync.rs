@@ -326,7 +326,15 @@ fn connect(standby: &Standby) -> Result<AutonomousConnection, Report> {
 }
 
 /// Fails unless the registered standby has the WAL that was confirmed in its name, which another server may have, too.
+/// One that is ahead of this server has diverged from it, and confirms every commit without having it.
 fn check_has_received(standby: &Standby, confirmed: u64) -> Result<(), Report> {
+    if confirmed > wal::flush_position() {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("standby \"{}\" has WAL that this server has not written", standby.name),
+        )
+        .hint("Stop the standby, and rebuild it with shardmanctl standby add --replace."));
+    }
     let sql = "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0' >= $1
                       AND EXISTS (SELECT FROM pg_stat_wal_receiver)";
     if connect(standby)?.ask(RemoteQuery::new(sql, &[&confirmed]))?.optional()? == Some(true) {

@@ -92,6 +92,32 @@ fn an_old_server_that_has_its_wal_is_rewound_and_can_be_promoted_again() -> anyh
 }
 
 #[test]
+fn a_server_that_has_diverged_on_the_same_timeline_is_no_standby_until_it_is_copied()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (admin, id) = (cluster.superuser(3)?, cluster.member_id(3)?);
+    let old = Server::standby_of(&cluster, 3, 4)?;
+    let signal = old.directory.join("standby.signal");
+    let aside = signal.with_extension("aside");
+    std::fs::rename(&signal, &aside)?;
+    old.start()?;
+    old.superuser()?.run("CREATE TABLE diverged AS SELECT generate_series(1, 10000)")?;
+    old.stop()?;
+    std::fs::rename(&aside, &signal)?;
+    old.start()?;
+    admin.run(&format!("SELECT shardman.add_standby({id}, '{}')", old.superuser_connstr()))?;
+    eventually("the standby is refused", BOUND, || {
+        let log = std::fs::read_to_string(cluster.dir().join("node3.log"))?;
+        Ok(log.contains("has WAL that this server has not written").then_some(()))
+    })?;
+    ensure!(admin.value("SELECT in_sync FROM shardman.standbys")? == "f");
+    old.stop()?;
+    replace(&cluster, &id.to_string(), cluster.port(4), &old.directory)?;
+    ensure!(old.superuser()?.value("SELECT to_regclass('diverged') IS NULL")? == "t");
+    Ok(())
+}
+
+#[test]
 fn a_switchover_does_not_take_the_last_majority_away() -> anyhow::Result<()> {
     // The switchover has to begin before the crash is noticed.
     let config = &["shardman.node_timeout=25s"];
