@@ -3,7 +3,7 @@
 use regress::{Session, TestCluster};
 
 use crate::twins::are_refused;
-use crate::waiting::{behind, code_of};
+use crate::waiting::{behind, code_of, until};
 
 /// The outcome of a statement that waits while another transaction changes table `t`.
 fn behind_change(
@@ -133,6 +133,22 @@ fn truncate_removes_a_row_that_is_still_prepared_on_another_node() -> anyhow::Re
     behind(&two, (&two, "COMMIT PREPARED 'part'"), (one, "TRUNCATE t"))?.1?;
     assert_eq!(two.integer("SELECT count(*) FROM t")?, 0);
     Ok(())
+}
+
+#[test]
+fn a_node_returns_beside_prepared_transactions_that_have_only_read() -> anyhow::Result<()> {
+    let cluster = with_table(3)?;
+    let (one, three) = (cluster.session(1)?, cluster.session(3)?);
+    for reader in [&one, &three] {
+        reader.run("BEGIN; TABLE t; PREPARE TRANSACTION 'reader'")?;
+    }
+    cluster.on_node("kill", 2)?;
+    until(&one, "count(*) = 1 FROM shardman.nodes WHERE state = 'down'")?;
+    one.run("INSERT INTO t VALUES (77)")?;
+    cluster.on_node("start", 2)?;
+    until(&one, "count(*) = 3 FROM shardman.nodes WHERE state = 'active'")?;
+    assert_eq!(cluster.session(2)?.rows("TABLE t ORDER BY 1")?, one.rows("TABLE t ORDER BY 1")?);
+    [one, three].iter().try_for_each(|reader| reader.run("COMMIT PREPARED 'reader'"))
 }
 
 #[test]

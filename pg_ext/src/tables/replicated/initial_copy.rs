@@ -262,7 +262,7 @@ pub fn wait_for_prepared(rel: pg_sys::Oid) -> Result<(), Report> {
          FROM pg_locks AS l
               JOIN pg_locks AS x
                 ON x.virtualtransaction = l.virtualtransaction
-         WHERE l.relation = $1 AND l.pid IS NULL AND x.transactionid IS NOT NULL",
+         WHERE l.relation = $1 AND l.pid IS NULL AND l.mode <> 'AccessShareLock' AND x.transactionid IS NOT NULL",
         &[rel.into()],
     )?;
     for xid in prepared.unwrap_or_default() {
