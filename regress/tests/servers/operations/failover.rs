@@ -101,7 +101,8 @@ fn a_server_that_has_diverged_on_the_same_timeline_is_no_standby_until_it_is_cop
     let aside = signal.with_extension("aside");
     std::fs::rename(&signal, &aside)?;
     old.start()?;
-    old.superuser()?.run("CREATE TABLE diverged AS SELECT generate_series(1, 10000)")?;
+    // More WAL than the node writes meanwhile, and less than a segment.
+    old.superuser()?.run("CREATE TABLE diverged AS SELECT generate_series(1, 100000)")?;
     old.stop()?;
     std::fs::rename(&aside, &signal)?;
     old.start()?;
