@@ -543,6 +543,10 @@ fn a_newcomer_gets_the_only_object_of_schema_public() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Leaves a prepared transaction that has locked `r` as a writer does, but only on its own node.
+const PREPARE_WRITER: &str =
+    "BEGIN; PREPARE never_run AS INSERT INTO r VALUES (0); PREPARE TRANSACTION 'writer'";
+
 #[test]
 fn a_join_that_has_lost_its_writer_locks_does_not_activate_the_node() -> anyhow::Result<()> {
     let (cluster, server) = (TestCluster::up(2)?, plain_server()?);
@@ -551,13 +555,13 @@ fn a_join_that_has_lost_its_writer_locks_does_not_activate_the_node() -> anyhow:
     home.run("SELECT shardman.add_log('l')")?;
     home.run("CREATE TABLE logged (id int PRIMARY KEY) WITH (replicated, log = 'l')")?;
     // The last round waits for this transaction.
-    two.run("BEGIN; TABLE r; PREPARE TRANSACTION 'reader'")?;
+    two.run(PREPARE_WRITER)?;
     let add = format!("SELECT shardman.add_node('{}')", server.superuser_connstr(1));
     std::thread::scope(|scope| {
         let joining = scope.spawn(|| cluster.superuser(2)?.failure(&add));
         until(&two, "count(*) = 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted")?;
         home.run(END_WRITER_LOCKS)?;
-        two.run("COMMIT PREPARED 'reader'")?;
+        two.run("COMMIT PREPARED 'writer'")?;
         joining.join().expect("no panic")
     })?;
     assert_eq!(two.value("SELECT state FROM shardman.nodes WHERE id = 3")?, "joining");
@@ -575,7 +579,7 @@ fn a_returning_node_that_has_lost_its_writer_locks_misses_no_write() -> anyhow::
     let home = cluster.superuser(1)?;
     home.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
     // The node will wait for this transaction after it has got the home's rows.
-    cluster.superuser(3)?.run("BEGIN; TABLE r; PREPARE TRANSACTION 'reader'")?;
+    cluster.superuser(3)?.run(PREPARE_WRITER)?;
     cluster.on_node("stop", 3)?;
     until(&home, "state = 'down' FROM shardman.nodes WHERE id = 3")?;
     cluster.on_node("start", 3)?;
@@ -586,7 +590,7 @@ fn a_returning_node_that_has_lost_its_writer_locks_misses_no_write() -> anyhow::
     )?;
     home.run(END_WRITER_LOCKS)?;
     home.run("INSERT INTO r VALUES (1)")?;
-    returning.run("COMMIT PREPARED 'reader'")?;
+    returning.run("COMMIT PREPARED 'writer'")?;
     until(&returning, "count(*) >= 0 FROM r")?;
     assert_eq!(returning.integer("SELECT count(*) FROM r")?, 1);
     Ok(())
