@@ -64,9 +64,14 @@ fn check_locked_tables() -> Result<(), Report> {
     for (used, other) in foreign_keys()?.into_iter().flat_map(|(from, to)| [(from, to), (to, from)])
     {
         if is_locked(used) && has_replicas(other)? {
-            return Err(Report::not_supported(format!("cannot PREPARE a transaction that has locked table {}", printed_name(used)))
-                .detail(format!("A foreign key ties it to table {}, whose failover would wait for the prepared transaction.", printed_name(other)))
-                .hint("Use COMMIT instead."));
+            let (used, other) = (printed_name(used), printed_name(other));
+            return Err(Report::not_supported(format!(
+                "cannot PREPARE a transaction that has locked table {used}"
+            ))
+            .detail(format!(
+                "A foreign key ties it to table {other}, whose failover would wait for the prepared transaction."
+            ))
+            .hint("Use COMMIT instead."));
         }
     }
     Ok(())
