@@ -148,7 +148,9 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
             bail!(Refused(format!("a server runs in {}; stop it first", pgdata.display())));
         }
     }
-    let system_identifier = system_identifier(&programs, to)?;
+    let system_identifier = programs
+        .system_identifier(to)?
+        .with_context(|| format!("pg_controldata says nothing of {}", to.display()))?;
     // A server that ran in the new directory without the node's folder has left one with its socket.
     let draft = to.join("shardman.new");
     for left in [&draft, &new] {
@@ -192,15 +194,4 @@ fn finish(arguments: &FinishUpgradeArguments, output: Output) -> anyhow::Result<
     output.print(&finished, |it| {
         format!("{} is the data directory of node {} now. Start its server.", it.pgdata, it.node_id)
     })
-}
-
-fn system_identifier(programs: &Programs, pgdata: &Path) -> anyhow::Result<u64> {
-    let mut control = programs.command("pg_controldata");
-    let output =
-        control.env("LC_ALL", "C").arg(pgdata).output().context("could not run pg_controldata")?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let found = text.lines().find_map(|line| line.strip_prefix("Database system identifier:"));
-    found
-        .and_then(|value| value.trim().parse().ok())
-        .with_context(|| format!("pg_controldata says nothing of {}", pgdata.display()))
 }

@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::str::FromStr;
 
 use anyhow::{Context, bail};
 use tls::driver::Config;
@@ -40,6 +41,27 @@ impl Programs {
             command.env("PGPASSWORD", password);
         }
         command
+    }
+
+    /// The value of the line of pg_controldata that begins with `label`; `None` if `pgdata` is no data directory.
+    pub fn control_value<T: FromStr>(
+        &self,
+        pgdata: &Path,
+        label: &str,
+    ) -> anyhow::Result<Option<T>> {
+        let mut control = self.command("pg_controldata");
+        let output = control
+            .env("LC_ALL", "C")
+            .arg(pgdata)
+            .output()
+            .context("could not run pg_controldata")?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        Ok(text.lines().find_map(|line| line.strip_prefix(label)?.trim().parse().ok()))
+    }
+
+    /// The system identifier of a data directory; `None` if `pgdata` is none.
+    pub fn system_identifier(&self, pgdata: &Path) -> anyhow::Result<Option<u64>> {
+        self.control_value(pgdata, "Database system identifier:")
     }
 
     /// Takes a base backup of the server at `conninfo`. `look` receives the bytes copied so far and the total.

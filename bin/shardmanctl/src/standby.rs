@@ -155,21 +155,14 @@ impl Server<'_> {
         // its timeline, and so does a standby that crashes at the end of its promotion.
         let is_rewound = self.pgdata.join("backup_label").exists();
         if !is_rewound
-            && self.control_value("Latest checkpoint's TimeLineID:")? == Some(timeline.to_string())
+            && self.programs.control_value(self.pgdata, "Latest checkpoint's TimeLineID:")?
+                == Some(timeline)
         {
             bail!(
                 "both servers are on timeline {timeline}, so pg_rewind cannot tell where they differ"
             );
         }
         Ok(())
-    }
-
-    /// The value of a line of pg_controldata; `None` if the directory is no data directory.
-    fn control_value(&self, name: &str) -> anyhow::Result<Option<String>> {
-        let mut controldata = self.programs.command("pg_controldata");
-        let output = controldata.env("LC_ALL", "C").arg(self.pgdata).output()?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        Ok(text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned())))
     }
 
     /// The path to which the old data directory is moved.
@@ -183,9 +176,7 @@ impl Server<'_> {
         if self.kept().exists() {
             bail!(Refused(format!("{} exists; delete it first", self.kept().display())));
         }
-        if self.control_value("Database system identifier:")?
-            != Some(self.system_identifier.to_string())
-        {
+        if self.programs.system_identifier(self.pgdata)? != Some(self.system_identifier) {
             bail!(Refused(format!("{shown} is no data directory of node {}", self.node)));
         }
         let mut status = self.programs.command("pg_ctl");
