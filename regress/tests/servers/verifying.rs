@@ -7,6 +7,7 @@ use regress::{Moment, ODD_COLUMN, ODD_TABLE, Session, TestCluster, eventually};
 
 use crate::operations::lost_disk::have_replicas;
 use crate::twins::are_refused;
+use crate::waiting::pause_worker;
 
 /// Its partitions' names are cut, and everything about it needs quotes.
 const PERSON: &str = r#""Kunden's ""größte"" 顧客の注文の明細と履歴の記録""#;
@@ -265,6 +266,27 @@ fn a_commit_that_takes_long_does_not_end_the_verification() -> anyhow::Result<()
         commit.release();
         writing.join().expect("no panic")?;
         refusal.release();
+        assert_eq!(verifying.join().expect("no panic")?, Vec::<String>::new());
+        Ok(())
+    })
+}
+
+#[test]
+fn rows_that_a_node_has_yet_to_apply_from_a_log_are_no_differences() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (owner, admin, two) = (cluster.session(1)?, cluster.superuser(1)?, cluster.superuser(2)?);
+    admin.run("SELECT shardman.add_log('events')")?;
+    owner.run("CREATE TABLE t (id int PRIMARY KEY) WITH (replicated, log = 'events')")?;
+    let paused = pause_worker(&two, "log worker")?;
+    owner.run("INSERT INTO t VALUES (1)")?;
+    std::thread::scope(|scope| {
+        let verifying = scope.spawn(move || verify(&admin, "'t'"));
+        let waiting = "SELECT count(*) FROM pg_stat_activity
+                       WHERE query LIKE '%verify_on_node%' AND wait_event_type = 'Extension'";
+        eventually("verification waits or ends", Duration::from_secs(20), || {
+            Ok((verifying.is_finished() || two.integer(waiting)? > 0).then_some(()))
+        })?;
+        paused.resume();
         assert_eq!(verifying.join().expect("no panic")?, Vec::<String>::new());
         Ok(())
     })

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use cluster::row_log::RowLogPosition;
 use cluster::txn::SnapshotAttempts;
 use cluster::{NodeId, TableId, environment};
 use pg::guc::set_setting;
@@ -22,7 +23,7 @@ use crate::ha::replicas;
 use crate::node::identity::my_identity;
 use crate::node::member_list::wait_for_returned_nodes;
 use crate::rpc::query::RemoteQuery;
-use crate::tables::replicated;
+use crate::tables::{replicated, row_log};
 use crate::timeouts::VERIFICATION_APPLY_TIMEOUT;
 use crate::txn::in_doubt;
 
@@ -52,7 +53,7 @@ pub enum Request {
     /// Runs a query and returns its rows.
     Query(Role, String),
     /// Keeps a table's definition and partitions as they are until the transaction ends, and waits
-    /// for the prepared transactions that have written it.
+    /// for the prepared transactions that have written it and for the entries of its log.
     Settle(TableId),
     /// Waits until a node has received all changes for its replicas of this node's partitions.
     AwaitReceivedBy(NodeId),
@@ -210,6 +211,10 @@ pub fn lock(rel: Oid) {
 
 fn settle_here(rel: Oid) -> Result<(), Report> {
     lock(rel);
+    // The queries of verification are the extension's own, which do not wait for a table's log.
+    if let Some((_, log)) = registry()?.logged_of(rel) {
+        row_log::roll_forward_to(log, RowLogPosition(u64::MAX))?;
+    }
     in_doubt::wait_for_prepared(&replicated::with_partitions(rel)?)
 }
 

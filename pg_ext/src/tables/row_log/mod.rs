@@ -29,5 +29,5 @@ pub use fence::{
     is_ready_for_change, quiesce, wait_for_fence,
 };
 pub use launcher::{Launcher, forget_logs};
-pub use reads::{before_copy, before_statement, concerns, is_up_to_date};
+pub use reads::{before_copy, before_statement, concerns, is_up_to_date, roll_forward_to};
 pub use sql::{check_table, id_of};
