@@ -117,3 +117,17 @@ pub fn data_directory() -> std::path::PathBuf {
     // SAFETY: DataDir is set before any library is loaded and never changed.
     unsafe { crate::strings::text_of(pg_sys::DataDir) }.into()
 }
+
+/// Whether the control file says that the server replays WAL from an archive or a primary, or did so when it crashed.
+/// Only for use before recovery begins, while nothing writes that file.
+#[allow(unsafe_code)]
+pub fn was_in_archive_recovery() -> bool {
+    let mut is_intact = false;
+    // SAFETY: DataDir is set before any library is loaded; the function returns a palloc'd copy or raises.
+    unsafe {
+        let control = pg_sys::get_controlfile(pg_sys::DataDir, &raw mut is_intact);
+        let state = (*control).state;
+        pg_sys::pfree(control.cast());
+        is_intact && state == pg_sys::DBState::DB_IN_ARCHIVE_RECOVERY
+    }
+}

@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 
 use super::files::{read_if_present, write_whole};
 use super::identity::folder;
-use super::serving;
+use super::{interrupted_promotion, serving};
 
 const FILE: &str = "lives";
 const DRAWN_FILE: &str = "drawn_life";
@@ -160,6 +160,9 @@ unsafe extern "C-unwind" fn at_shmem_startup() {
             // The only consequence is that this incarnation's transactions are not rolled back automatically.
             warning!("shardman: could not record this server's incarnation: {error}");
         }
+        if let Err(error) = resume_promotion() {
+            warning!("shardman: could not resume the promotion of this server: {error}");
+        }
         Ok(())
     });
 }
@@ -170,6 +173,11 @@ fn begin() -> io::Result<()> {
     PRESENT.store(incarnation, Ordering::Relaxed);
     last?;
     record_incarnation(incarnation)
+}
+
+/// A drawn incarnation means that this server was being promoted when it stopped.
+fn resume_promotion() -> io::Result<()> {
+    drawn_incarnation()?.map_or(Ok(()), |_| interrupted_promotion::resume_recovery())
 }
 
 /// An incarnation greater than all in `last`.

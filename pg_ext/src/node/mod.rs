@@ -10,6 +10,7 @@ mod disk;
 pub mod files;
 pub mod identity;
 pub mod incarnation;
+mod interrupted_promotion;
 pub mod log_append;
 pub mod log_client;
 pub mod member_list;

@@ -62,6 +62,37 @@ fn a_standby_that_is_killed_while_it_takes_over_goes_on() -> anyhow::Result<()> 
 }
 
 #[test]
+fn a_standby_that_crashes_at_the_end_of_its_promotion_begins_a_timeline() -> anyhow::Result<()> {
+    // Without standby.signal, the startup process runs the first command just before it records the new timeline, and
+    // the second one just after that.
+    for setting in ["restore_command", "recovery_end_command"] {
+        let cluster = TestCluster::up(3)?;
+        let one = bank(&cluster)?;
+        let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+        let admin = standby.superuser()?;
+        let startup =
+            admin.integer("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'")?;
+        let hold = format!(
+            "test -e standby.signal || ! mkdir held || tail --pid={startup} -f /dev/null; false"
+        );
+        admin.run(&format!("ALTER SYSTEM SET {setting} = '{hold}'"))?;
+        admin.run("SELECT pg_reload_conf()")?;
+        one.run("UPDATE account SET balance = balance + 1")?;
+        lose(&standby, || {
+            cluster.on_node("kill", 3)?;
+            wait_for(&standby.directory.join("held"), true)?;
+            cluster.kill_process(startup)?;
+            wait_for(&standby.directory.join("postmaster.pid"), false)?;
+            standby.start()
+        })?;
+        let timeline = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)::int";
+        ensure!(standby.superuser()?.integer(timeline)? > 1, "old timeline after {setting}");
+        ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1001);
+    }
+    Ok(())
+}
+
+#[test]
 fn the_old_servers_of_most_nodes_come_back_together_and_serve_nothing() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     bank(&cluster)?;
