@@ -221,6 +221,14 @@ impl Connection {
 }
 
 fn unreachable_worker(error: std::io::Error) -> Report {
+    if pg::session::is_standby() {
+        return Report::new(
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+            "a standby has no access to the metadata log",
+        )
+        .detail("Schema changes, jobs and the views of the cluster's state need it.")
+        .hint("Connect to a node. With several hosts in the connection string, target_session_attrs=read-write finds one.");
+    }
     Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         "could not reach this node's metadata worker",

@@ -19,7 +19,7 @@ use pgrx::prelude::*;
 use raft::{RaftError, Request};
 
 use super::backend_slot::my_backend_slot;
-use super::identity::my_identity_if_any;
+use super::identity::{my_identity, my_identity_if_any};
 use super::session_kind::{is_known_user_session, is_node_session};
 use super::{log_client, unconfirmed_commits};
 use crate::catalog::database::{self, is_upgraded};
@@ -401,7 +401,8 @@ pub unsafe fn check_query(statement: *mut pg_sys::QueryDesc) -> Result<(), Repor
     check_relations(relations)
 }
 
-/// Refuses COPY and TRUNCATE of managed tables, which no executor starts, while this node has not caught up.
+/// Refuses COPY and TRUNCATE of managed tables, which no executor starts, while this node has not caught up, and LOCK
+/// on a standby.
 ///
 /// # Safety
 /// `statement` is a valid utility statement.
@@ -424,6 +425,13 @@ pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> 
                     .filter_map(|range| relation_of(range))
                     .collect()
             }
+            NodeTag::T_LockStmt if is_standby() => {
+                let lock = &*statement.cast::<pg_sys::LockStmt>();
+                // All modes but that of pg_dump go to the other nodes.
+                let is_local = lock.mode == pg_sys::AccessShareLock as i32;
+                let named = cells::<pg_sys::RangeVar>(lock.relations).filter(|_| !is_local);
+                named.filter_map(|range| relation_of(range)).collect()
+            }
             _ => return Ok(()),
         }
     };
@@ -431,7 +439,9 @@ pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> 
 }
 
 fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
-    let Some(identity) = my_identity_if_any()? else { return refuse_former_tables(&relations) };
+    if my_identity_if_any()?.is_none() {
+        return refuse_former_tables(&relations);
+    }
     let registry = registry()?;
     // A table with a log asks the majority itself, and may be read without one; it
     // needs no lease, but the schema.
@@ -442,14 +452,19 @@ fn check_relations(relations: Vec<pg_sys::Oid>) -> Result<(), Report> {
             || (registry.replicated_of(rel).is_some()
                 && !(has_schema && registry.logged_of(rel).is_some()))
     });
-    if is_managed && is_standby() {
-        // Other nodes connect here as soon as the log has accepted the promotion.
-        if is_node_session() {
-            return Err(not_serving_yet("Its standby has not finished its promotion."));
-        }
-        return Err(refused_by_standby(identity.node_id, "sharded and replicated tables"));
-    }
     if is_managed { wait_until_joined().and_then(|()| wait_until_served()) } else { Ok(()) }
+}
+
+/// Fails on a standby, where waiting would not help a client.
+fn refuse_on_standby() -> Result<(), Report> {
+    if !is_standby() {
+        return Ok(());
+    }
+    // Other nodes connect here as soon as the log has accepted the promotion.
+    if is_node_session() {
+        return Err(not_serving_yet("Its standby has not finished its promotion."));
+    }
+    Err(refused_by_standby(my_identity()?.node_id, "sharded and replicated tables"))
 }
 
 /// The error for a client that asks the standby of `node` for `what`.
@@ -543,6 +558,7 @@ pub fn wait_until_confirmed() -> Result<(), Report> {
 /// Waits, with a timeout, until this node may do everything; an error if it may not.
 #[allow(unsafe_code)]
 pub fn wait_until_served() -> Result<(), Report> {
+    refuse_on_standby()?;
     check_membership()?;
     let begun = Instant::now();
     // SAFETY: reads the transaction's state. It may write nothing, however long it waits.

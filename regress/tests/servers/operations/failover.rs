@@ -266,10 +266,6 @@ fn a_node_and_its_standby_never_both_serve() -> anyhow::Result<()> {
             format!("SELECT count(*) FROM shardman.standbys WHERE node_id = {id} AND in_sync");
         eventually("the log notes it", BOUND, || Ok((one.integer(&sql)? == expected).then_some(())))
     };
-    for sql in ["SELECT count(*) FROM account", "SELECT shardman.advisory_lock(1)"] {
-        let refused = standby.session()?.failure(sql)?;
-        ensure!(refused.message().contains("a standby does not serve"), "{refused}");
-    }
 
     // Without it commits wait until the log has noted that they go on alone, even beyond a statement timeout.
     let three = cluster.session(3)?;
@@ -445,5 +441,30 @@ fn a_node_shows_the_standby_that_it_has_just_added_or_removed() -> anyhow::Resul
         ))?;
         ensure!(left == 0, "node {node} still shows the standby");
     }
+    Ok(())
+}
+
+#[test]
+fn a_standby_sends_its_clients_to_a_node() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    bank(&cluster)?.run("CREATE TABLE r (id int PRIMARY KEY) WITH (replicated)")?;
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(2), 3)?;
+    standby.session()?.run("BEGIN; LOCK account, r IN ACCESS SHARE MODE")?;
+    let mut wrong = Vec::new();
+    for (sql, code) in [
+        ("SELECT count(*) FROM account", "55000"),
+        ("SELECT shardman.advisory_lock(1)", "55000"),
+        ("INSERT INTO r VALUES (1)", "55000"),
+        ("SELECT FROM r FOR UPDATE", "55000"),
+        ("BEGIN; LOCK account IN ROW EXCLUSIVE MODE", "55000"),
+        ("BEGIN; LOCK r IN ROW SHARE MODE", "55000"),
+        ("SELECT FROM shardman.nodes", "57P03"),
+    ] {
+        let refused = standby.session()?.failure(sql)?;
+        if refused.code().code() != code || !refused.message().starts_with("a standby ") {
+            wrong.push(format!("{sql}: {refused}"));
+        }
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
     Ok(())
 }
