@@ -1,8 +1,8 @@
 //! The [protocols](crate::protocol) of recovery and of a failover to replicas or a standby, over the traits [`Server`],
 //! [`FailoverDriver`] and [`Candidate`].
 //!
-//! Each node finishes the transactions that it has coordinated (`pass`). Of those that it takes part in and whose
-//! coordinator cannot be asked, it asks the other participants (`orphans`, `answer`). After a failover (`failover`) the
+//! Each node finishes the transactions that it has coordinated (`pass`). About those that it takes part in, it asks the
+//! coordinator or else the other participants (`orphans`, `answer`). After a failover (`failover`) the
 //! metadata log answers for the failed node (`outcome`). The rules that these steps apply are in [`crate::txn`].
 
 mod answer;

@@ -1,4 +1,4 @@
-//! Parts that are prepared here and whose coordinator cannot be asked.
+//! Parts that are prepared here and whose coordinator does not finish them.
 
 use super::outcome::decided_by_failover;
 use super::pass::Pass;
@@ -32,6 +32,7 @@ impl<S: Server> Pass<'_, S> {
             let id = part.gid.transaction.coordinator;
             let coordinator = member(&self.members, id).copied();
             if self.listing.has(id) && coordinator.is_some_and(|it| it.is_active) {
+                self.follow_coordinator(part).await;
                 continue;
             }
             // Before this server is recognised the metadata log does not answer it.
@@ -57,6 +58,20 @@ impl<S: Server> Pass<'_, S> {
         }
         self.tally.in_doubt = Some(in_doubt);
         Ok(())
+    }
+
+    /// Finishes a local part as its coordinator has decided, which may be unable to connect to this node.
+    async fn follow_coordinator(&mut self, part: &Prepared) {
+        let coordinator = part.gid.transaction.coordinator;
+        if !self.listing.is_complete(coordinator) {
+            return;
+        }
+        match self.server.ask(coordinator, &part.gid).await {
+            Ok(Answer::Committed) => self.finish(part, true).await,
+            Ok(Answer::Aborted) => self.finish(part, false).await,
+            Ok(Answer::Prepared | Answer::Unknown) => {}
+            Err(error) => self.note_failure(part, &error),
+        }
     }
 
     /// Decides a transaction of this coordinator of which it has no row and no memory, because its data directory is a

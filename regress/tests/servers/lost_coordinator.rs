@@ -110,6 +110,32 @@ fn a_participant_follows_one_that_has_not_prepared() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_participant_follows_a_coordinator_that_cannot_connect_to_it() -> anyhow::Result<()> {
+    for (lost, moment, rows) in
+        [("COMMIT PREPARED 'sc_", Moment::Request, 1), ("PREPARE TRANSACTION", Moment::Reply, 0)]
+    {
+        let stage = Stage::set_up()?;
+        // The leader reaches both, so that neither is marked down.
+        let leader = stage.cluster.member_id(2)?;
+        stage
+            .cluster
+            .superuser(1)?
+            .run(&format!("SELECT shardman.transfer_leadership({leader})"))?;
+        let stop = stage.cluster.proxy(3).stop_at(lost, moment);
+        let ((), outcome) = stage.with_client(|| {
+            stop.wait(BOUND)?;
+            stage.cluster.proxy(3).refuse_nodes(&[1]);
+            stop.cut();
+            Ok(())
+        })?;
+        assert_eq!(outcome.is_ok(), rows == 1, "{outcome:?}");
+        stage.wait_until_finished(&[2, 3])?;
+        assert_eq!((stage.rows_on(2)?, stage.rows_on(3)?), (rows, rows));
+    }
+    Ok(())
+}
+
+#[test]
 fn a_coordinator_that_only_seemed_lost_hears_that_it_was_given_up() -> anyhow::Result<()> {
     let stage = Stage::set_up()?;
     let stop = stage.cluster.proxy(3).stop_at("PREPARE TRANSACTION", Moment::Request);
