@@ -207,3 +207,10 @@ pub fn statement_start() -> pg_sys::TimestampTz {
     // SAFETY: the function only reads this backend's transaction state.
     unsafe { pg_sys::GetCurrentStatementStartTimestamp() }
 }
+
+/// The transaction id that this server will assign next, with its epoch.
+#[allow(unsafe_code)]
+pub fn next_xid() -> u64 {
+    // SAFETY: the function takes no pointer, and reads shared memory under its lock.
+    unsafe { pg_sys::ReadNextFullTransactionId().value }
+}

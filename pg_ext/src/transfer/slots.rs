@@ -43,10 +43,8 @@ fn advance_past_start(name: &str) -> Result<(), Report> {
 }
 
 /// Waits for the transactions that have an id by now. The calling one has none, or it would wait for itself.
-#[allow(unsafe_code)]
 pub fn wait_for_running_transactions() -> Result<(), Report> {
-    // SAFETY: reads shared memory under PostgreSQL's own lock.
-    let next = unsafe { pg_sys::ReadNextFullTransactionId().value } as i64;
+    let next = pg::transaction::next_xid() as i64;
     // A snapshot lists running transactions only below its xmax, and all from there on may be running.
     let running = queries::look_up_pinned::<Vec<i64>>(
         "SELECT ARRAY(SELECT x::text::int8 FROM pg_snapshot_xip(s) AS x

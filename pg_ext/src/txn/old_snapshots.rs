@@ -145,9 +145,9 @@ fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
 ///
 /// SAFETY: `snapshot` is valid.
 unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
-    // SAFETY: `snapshot` is valid, and the next id is read under its lock.
+    // SAFETY: `snapshot` is valid.
     unsafe {
-        let next = pg_sys::ReadNextFullTransactionId().value;
+        let next = transaction::next_xid();
         // Ids that the snapshot could not tell from later ones are long over.
         if next.saturating_sub(transaction) > u64::from(u32::MAX / 4) {
             return true;

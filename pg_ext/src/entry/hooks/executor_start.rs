@@ -165,11 +165,15 @@ unsafe fn wait_for_rows(
 ) -> Option<Taken> {
     // SAFETY: the statement has its plan and its snapshot, and has read nothing yet.
     unsafe {
-        if pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
-            pg::callback(|| {
-                in_doubt::before_reading(statement).or_else(|it| or_postpone(it.into()))
-            });
-        }
+        let wait_for_participants = || {
+            if pg_sys::ParallelWorkerNumber < 0 && in_doubt::may_be_any() {
+                pg::callback(|| {
+                    in_doubt::before_reading(statement).or_else(|it| or_postpone(it.into()))
+                });
+            }
+        };
+        let was_standby = !was_serving && pg::session::is_standby();
+        wait_for_participants();
         if pg_sys::ParallelWorkerNumber < 0 && may_be_old(statement) {
             pg::callback(|| Ok(check_snapshot(statement)?));
         }
@@ -192,6 +196,10 @@ unsafe fn wait_for_rows(
                 Ok(()) => Ok(replicated::renew_snapshot_after_catch_up(statement)?),
                 Err(refusal) => or_postpone(refusal.into()),
             });
+        }
+        // Participants can be seen only now, if the server was promoted meanwhile.
+        if was_standby && !pg::session::is_standby() {
+            wait_for_participants();
         }
         if row_log::concerns(statement) {
             pg::callback(|| Ok(row_log::before_statement(statement)?));

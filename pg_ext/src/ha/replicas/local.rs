@@ -79,10 +79,8 @@ pub fn note_change() {
 }
 
 /// Extends a recent transaction id of this node with its epoch.
-#[allow(unsafe_code)]
 pub fn full_xid(xid: u32) -> u64 {
-    // SAFETY: the function reads shared memory under PostgreSQL's own lock.
-    let next = unsafe { pg_sys::ReadNextFullTransactionId().value };
+    let next = pg::transaction::next_xid();
     next - u64::from((next as u32).wrapping_sub(xid))
 }
 

@@ -10,4 +10,6 @@ pub struct InDoubtChecks {
     pub next: AtomicU64,
     /// When the last check that found none ended, in microseconds since 2000.
     pub last: AtomicI64,
+    /// The next transaction id at the first check since the server's start or promotion; 0 before that check.
+    pub first_xid: AtomicU64,
 }

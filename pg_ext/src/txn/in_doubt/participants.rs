@@ -44,18 +44,30 @@ pub fn in_doubt_on(
     relations: &[pg_sys::Oid],
     snapshot_is_fixed: bool,
 ) -> Result<Vec<InDoubt>, Report> {
-    if !is_any_in_doubt()? {
+    let inherited_before = inherited_before();
+    if !is_any_in_doubt(inherited_before)? {
         return Ok(Vec::new());
     }
-    prepared_on(relations, snapshot_is_fixed, IN_DOUBT_AFTER)
+    prepared_on(relations, snapshot_is_fixed, IN_DOUBT_AFTER, inherited_before)
+}
+
+/// The transaction id before which participants are in doubt whatever their age, because the clock of a former primary
+/// may have stamped them. `None` once a check has found none.
+fn inherited_before() -> Option<u32> {
+    let checks = gate::in_doubt_checks().filter(|it| it.next.load(Ordering::Acquire) == 0)?;
+    let next = transaction::next_xid();
+    let first = checks.first_xid.compare_exchange(0, next, Ordering::AcqRel, Ordering::Acquire);
+    Some(first.err().unwrap_or(next) as u32)
 }
 
 /// Participants that have been prepared for at least `age` and hold a lock for writing on one of the relations or their
-/// partitions; with `before_us` those that were so when this transaction began.
+/// partitions; with `before_us` those that were so when this transaction began. Those with an id before
+/// `inherited_before` count regardless of their time.
 pub fn prepared_on(
     relations: &[pg_sys::Oid],
     before_us: bool,
     age: Duration,
+    inherited_before: Option<u32>,
 ) -> Result<Vec<InDoubt>, Report> {
     let rows = queries::read_latest(
         pg_sys::RelationRelationId,
@@ -63,9 +75,10 @@ pub fn prepared_on(
          FROM pg_catalog.pg_prepared_xacts AS p, pg_catalog.pg_locks AS own, pg_catalog.pg_locks AS l
          WHERE p.database OPERATOR(pg_catalog.=) pg_catalog.current_database()
            AND p.gid OPERATOR(pg_catalog.~) '^s[cd]_'
-           AND (NOT $2 OR p.prepared OPERATOR(pg_catalog.<) pg_catalog.transaction_timestamp())
-           AND p.prepared OPERATOR(pg_catalog.<=) (pg_catalog.clock_timestamp()
-               OPERATOR(pg_catalog.-) pg_catalog.make_interval(secs => $3))
+           AND (pg_catalog.age(p.transaction) OPERATOR(pg_catalog.>) pg_catalog.age($4::pg_catalog.xid)
+                OR (NOT $2 OR p.prepared OPERATOR(pg_catalog.<) pg_catalog.transaction_timestamp())
+                   AND p.prepared OPERATOR(pg_catalog.<=) (pg_catalog.clock_timestamp()
+                       OPERATOR(pg_catalog.-) pg_catalog.make_interval(secs => $3)))
            AND own.pid IS NULL AND own.locktype OPERATOR(pg_catalog.=) 'transactionid'
            AND own.transactionid OPERATOR(pg_catalog.=) p.transaction
            AND l.pid IS NULL AND l.locktype OPERATOR(pg_catalog.=) 'relation'
@@ -75,7 +88,7 @@ pub fn prepared_on(
                SELECT pg_catalog.unnest($1)
                UNION ALL
                SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1))",
-        &[relations.to_vec().into(), before_us.into(), age.as_secs_f64().into()],
+        &[relations.to_vec().into(), before_us.into(), age.as_secs_f64().into(), inherited_before.map(|xid| xid.to_string()).into()],
     )?;
     let rows = parse_all::<(String, u32)>(&rows)?;
     Ok(rows.into_iter().map(|(gid, xid)| InDoubt { gid, xid: xid.into() }).collect())
@@ -91,20 +104,23 @@ pub fn is_any_prepared() -> Result<bool, Report> {
     Ok(!rows.is_empty())
 }
 
-/// Whether the oldest participant is in doubt. If not, schedules the next check.
-fn is_any_in_doubt() -> Result<bool, Report> {
+/// Whether the oldest participant is in doubt, or any is inherited. If not, schedules the next check.
+fn is_any_in_doubt(inherited_before: Option<u32>) -> Result<bool, Report> {
     let began_at = clock::now();
-    let rows = queries::read_latest_uncached(
+    let rows = queries::read_latest(
         pg_sys::RelationRelationId,
         "SELECT pg_catalog.max(pg_catalog.extract('epoch',
-                    pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) prepared))
+                    pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) prepared)),
+                pg_catalog.bool_or(pg_catalog.age(transaction)
+                    OPERATOR(pg_catalog.>) pg_catalog.age($1::pg_catalog.xid)) IS TRUE
          FROM pg_catalog.pg_prepared_xacts
          WHERE database OPERATOR(pg_catalog.=) pg_catalog.current_database()
            AND gid OPERATOR(pg_catalog.~) '^s[cd]_'",
+        &[inherited_before.map(|xid| xid.to_string()).into()],
     )?;
-    let seconds = parse_first::<Option<f64>>(&rows)?;
+    let (seconds, is_any_inherited) = parse_first::<(Option<f64>, bool)>(&rows)?;
     let age = seconds.map(|s| Duration::try_from_secs_f64(s).unwrap_or_default());
-    let Some(pause) = next_check_after(age) else { return Ok(true) };
+    let Some(pause) = next_check_after(age).filter(|_| !is_any_inherited) else { return Ok(true) };
     if let Some(checks) = gate::in_doubt_checks() {
         let ended_at = clock::timestamp();
         checks.last.fetch_max(ended_at, Ordering::Relaxed);

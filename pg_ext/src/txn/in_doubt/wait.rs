@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::txn::IN_DOUBT_WAIT;
 use pg::lists::cells;
-use pg::{Report, locks, plans, syscache, transaction};
+use pg::{Report, locks, plans, session, syscache, transaction};
 use pgrx::prelude::*;
 
 use super::participants::{
@@ -46,7 +46,8 @@ fn wait_and_renew(
     is_named: impl FnOnce() -> bool,
     renew: impl FnOnce() -> bool,
 ) -> Result<(), Report> {
-    if relations.is_empty() || !database::in_cluster_database() {
+    // A standby lists no prepared transactions. A check there would put off the first one after its promotion.
+    if relations.is_empty() || !database::in_cluster_database() || session::is_standby() {
         return Ok(());
     }
     let is_fixed = transaction::isolation() >= pg_sys::XACT_REPEATABLE_READ;
@@ -83,7 +84,7 @@ pub fn wait_for_prepared(relations: &[pg_sys::Oid]) -> Result<(), Report> {
         return Ok(());
     }
     let deadline = Instant::now() + IN_DOUBT_WAIT;
-    let prepared = prepared_on(relations, false, Duration::ZERO)?;
+    let prepared = prepared_on(relations, false, Duration::ZERO, None)?;
     prepared.iter().try_for_each(|participant| wait_for(participant, deadline))
 }
 

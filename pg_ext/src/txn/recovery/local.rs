@@ -27,10 +27,10 @@ pub fn outcome_here(transaction: TransactionName) -> Result<LocalOutcome, Report
             .detail(error.to_string())
             .hint("Check that the server can read shardman/lives in its data directory.")
         })?;
-    // SAFETY: both read shared memory. An id that is older than the running
+    // SAFETY: the function reads shared memory. An id that is older than the running
     // ones of its epoch is over, whatever its low 32 bits stand for now.
     let (next_xid, is_running) = unsafe {
-        let next = pg_sys::ReadNextFullTransactionId().value;
+        let next = pg::transaction::next_xid();
         let is_recent = next.saturating_sub(transaction.xid) < u64::from(u32::MAX / 2);
         let low = pg_sys::TransactionId::from(transaction.xid as u32);
         (next, is_recent && pg_sys::TransactionIdIsInProgress(low))

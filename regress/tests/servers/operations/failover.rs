@@ -427,6 +427,30 @@ fn a_promoted_standby_ends_its_primarys_transactions_while_a_participant_is_down
 }
 
 #[test]
+fn readers_of_a_promoted_standby_wait_for_the_prepared_parts_that_it_has_inherited()
+-> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (writer, reader, admin) = (bank(&cluster)?, cluster.session(2)?, cluster.superuser(2)?);
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let keys = [key_on_node(&cluster, "account", 3)?, key_on_node(&cluster, "account", 1)?];
+    writer.run(&format!("BEGIN; DELETE FROM account WHERE id = ANY (ARRAY{keys:?})"))?;
+    writer.run(&format!("INSERT INTO account VALUES ({}, 7), ({}, 7)", keys[0], keys[1]))?;
+    let failpoint = Failpoint::arm(&cluster, "commit-prepared")?;
+    let commit = std::thread::spawn(move || writer.run("COMMIT"));
+    let backend = failpoint.reached()?;
+    // This statement would find nothing in doubt, and so would those of the next seconds.
+    standby.session()?.failure("TABLE account")?;
+    admin.run(&format!("SELECT shardman.switch_over({})", cluster.member_id(3)?))?;
+    let read = format!("SELECT balance FROM account WHERE id = {}", keys[0]);
+    let refused = reader.failure(&read)?;
+    ensure!(refused.message().contains("in doubt"), "{refused}");
+    drop(backend);
+    commit.join().expect("no panic")?;
+    ensure!(reader.integer(&read)? == 7);
+    Ok(())
+}
+
+#[test]
 fn a_node_shows_the_standby_that_it_has_just_added_or_removed() -> anyhow::Result<()> {
     let cluster = TestCluster::up(3)?;
     let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
