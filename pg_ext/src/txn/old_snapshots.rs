@@ -172,6 +172,6 @@ fn too_old(registry: &Registry, rel: pg_sys::Oid) -> Report {
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         format!("could not read \"{name}\" with a snapshot from before a move"),
     )
-    .detail("Its rows have moved since the transaction's snapshot was taken.")
+    .detail("Its rows have moved or failed over to another node since the transaction's snapshot was taken.")
     .hint("Run the transaction again.")
 }

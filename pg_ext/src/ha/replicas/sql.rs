@@ -182,7 +182,7 @@ fn check_sources(dropped: &DroppedReplicas) -> Result<(), Report> {
         PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         format!("replicas cannot be dropped while node \"{}\" is down", lost.name),
     )
-    .detail("Its partitions are about to go on from them.")
+    .detail("Its partitions are about to fail over to them. A schema change that replicas cannot follow drops them, too.")
     .hint("Try again in a few seconds. If it is down for longer, start it, or remove it with shardman.rm_node()."))
 }
 
