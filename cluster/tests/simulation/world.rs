@@ -91,9 +91,9 @@ impl Safeguard {
     /// Where the search for a fault without this safeguard begins. The rare ones have a seed that has shown theirs.
     pub fn first_seed(self) -> u64 {
         match self {
-            Safeguard::RecoveryWaitsForFollowers => 4046,
-            Safeguard::PromiseBinds => 44_520,
-            Safeguard::OldCopyKnowsNothing => 61_474,
+            Safeguard::RecoveryWaitsForFollowers => 4502,
+            Safeguard::PromiseBinds => 48_448,
+            Safeguard::OldCopyKnowsNothing => 57_173,
             Safeguard::ReportedPositionIsConfirmed => 4188,
             Safeguard::EmptyFailoverTakesNoLock => 677_107,
             _ => 0,
