@@ -203,8 +203,6 @@ fn may_hold_domains(type_oid: Oid) -> bool {
 fn create_entry_table(mut key: Key) -> Result<(), Report> {
     let registry = registry()?;
     let Some(table) = registry.table_of(key.rel) else { return Ok(()) };
-    // Rows are copied, which other nodes could not do again by themselves.
-    schema_change::note_other_work();
     let name = free_name(&key.name(), table.table_id.0);
     key.kept_in = format!("{SCHEMA}.{name}");
     let own: Vec<_> = (1..=key.width).map(|place| format!("k{place}")).collect();
@@ -245,6 +243,7 @@ fn create_entry_table(mut key: Key) -> Result<(), Report> {
     if is_new {
         return fill(&key);
     }
+    schema_change::note_other_work();
     record_cutover(&key.kept_in)?;
     with_latest_rows(&[key.rel], || fill(&key))
 }
@@ -311,6 +310,10 @@ fn fill(key: &Key) -> Result<(), Report> {
             cursor = (!is_last).then(|| open.detach_into_name());
             Ok(entries)
         })?;
+        if !entries.is_empty() {
+            // The log could not write these rows again.
+            schema_change::note_other_work();
+        }
         flush::insert(key, &entries.iter().collect::<Vec<_>>())?;
     }
     Ok(())

@@ -767,6 +767,31 @@ fn kill_during_switch() -> anyhow::Result<(TestCluster, Session)> {
 }
 
 #[test]
+fn a_failover_does_not_wait_for_a_node_that_was_creating_a_table_with_a_unique_column()
+-> anyhow::Result<()> {
+    let create = "CREATE TABLE u (id int PRIMARY KEY, mail text UNIQUE) WITH (distributed_by = 'id', num_parts = 3)";
+    for (before, interrupted) in [("", create), (create, "ALTER TABLE u SET (num_parts = 2)")] {
+        let (cluster, one) = cluster_of(3)?;
+        let three = cluster.session(3)?;
+        one.run(before)?;
+        let accepted = Failpoint::arm(&cluster, "ddl-accepted")?;
+        let client = std::thread::spawn(move || three.run(interrupted));
+        let coordinator = accepted.reached()?;
+        cluster.on_node("kill", 3)?;
+        drop(coordinator);
+        ensure!(client.join().expect("no panic").is_err());
+        until_failed_over(&one, 3)?;
+        restart(&cluster, 3, &one)?;
+        until(&one, "count(*) = 0 FROM shardman.cmd_log WHERE ended IS NULL")?;
+        let three = cluster.session(3)?;
+        three.run("INSERT INTO u SELECT i, i FROM generate_series(1, 20) AS i")?;
+        ensure!(three.failure("INSERT INTO u VALUES (21, '7')")?.code().code() == "23505");
+        ensure!(cluster.superuser(3)?.integer("SELECT count(*) FROM shardman.verify()")? == 0);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_failover_does_not_overrule_the_switch_of_a_move() -> anyhow::Result<()> {
     let (cluster, one) = kill_during_switch()?;
     restart(&cluster, 3, &one)?;
