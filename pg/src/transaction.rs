@@ -214,3 +214,9 @@ pub fn next_xid() -> u64 {
     // SAFETY: the function takes no pointer, and reads shared memory under its lock.
     unsafe { pg_sys::ReadNextFullTransactionId().value }
 }
+
+/// Extends a recent transaction id of this server with its epoch.
+pub fn full_xid(xid: u32) -> u64 {
+    let next = next_xid();
+    next - u64::from((next as u32).wrapping_sub(xid))
+}

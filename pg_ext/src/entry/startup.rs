@@ -9,15 +9,16 @@ use crate::node::{outages, outlooks, unconfirmed_commits};
 use crate::tables::row_log::progress::ROW_LOGS;
 use crate::tables::sequence;
 use crate::txn::counters::COUNTERS;
-use crate::txn::gate;
+use crate::txn::{gate, in_doubt};
 
 /// Everything of ours in shared memory.
-pub static AREAS: [&(dyn Area + Sync); 12] = [
+pub static AREAS: [&(dyn Area + Sync); 13] = [
     &BACKEND_SLOTS,
     &COUNTERS,
     &SERVING_STATE,
     &ROW_LOGS,
     &gate::GATE,
+    &in_doubt::LATE_COMMITS,
     &sequence::SLOTS,
     &sequence::LOCK,
     &replicas::PROGRESS,

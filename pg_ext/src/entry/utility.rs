@@ -41,7 +41,7 @@ use crate::rpc::{call_session, effective_user, forwarded_time, node_session};
 use crate::tables::replicated::{self, late_actions};
 use crate::tables::{row_log, sequence};
 use crate::txn::sync_commit::wait;
-use crate::txn::{deadlock, gate, old_snapshots, recovery, snapshot};
+use crate::txn::{deadlock, gate, in_doubt, old_snapshots, recovery, snapshot};
 use crate::{schema_change, settings};
 
 /// Decides how a utility statement runs.
@@ -192,6 +192,10 @@ unsafe fn step_for(
             NodeTag::T_VariableSetStmt => set(statement.cast(), at_top),
             NodeTag::T_PrepareStmt => prepare(statement.cast()).map(|()| Step::Pass),
             NodeTag::T_TransactionStmt => {
+                let pg_sys::TransactionStmt { kind, gid, .. } = *statement.cast();
+                if kind == pg_sys::TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED {
+                    in_doubt::before_commit_prepared(&text_of(gid))?;
+                }
                 if at_top && is_node_session() {
                     forwarded_time::use_forwarded_start();
                     end_of_transaction(statement.cast())?;

@@ -143,8 +143,9 @@ fn group_of(registry: &Registry, rel: pg_sys::Oid) -> Option<TableId> {
 
 /// Whether a snapshot sees a transaction of this node that has committed, or is the running one.
 ///
-/// SAFETY: `snapshot` is valid.
-unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
+/// # Safety
+/// `snapshot` is valid.
+pub unsafe fn sees(snapshot: pg_sys::Snapshot, transaction: u64) -> bool {
     // SAFETY: `snapshot` is valid.
     unsafe {
         let next = transaction::next_xid();

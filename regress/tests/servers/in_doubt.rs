@@ -212,6 +212,32 @@ fn a_read_whose_snapshot_is_older_than_the_end_of_what_was_in_doubt_sees_it() ->
 }
 
 #[test]
+fn a_fixed_snapshot_that_lacks_a_late_commit_does_not_read_its_tables() -> anyhow::Result<()> {
+    let cut_off = CutOff::beside("INSERT INTO r VALUES (1)")?;
+    cut_off.age()?;
+    let (third, key) = (cut_off.cluster.superuser(3)?, cut_off.keys[0]);
+    let gid = third.value("SELECT gid FROM shardman.in_doubt")?;
+    let mut readers = Vec::new();
+    for level in ["SERIALIZABLE", "REPEATABLE READ"] {
+        for read in [format!("SELECT FROM t WHERE id = {key}"), "COPY r TO STDOUT".to_owned()] {
+            let reader = cut_off.cluster.session(3)?;
+            reader.run("SET shardman.global_snapshot = off")?;
+            reader.run(&format!("BEGIN ISOLATION LEVEL {level}; SELECT 1"))?;
+            readers.push((reader, read));
+        }
+    }
+    third.run(&format!("COMMIT PREPARED '{gid}'"))?;
+    for (reader, read) in readers {
+        assert_eq!(reader.integer(&format!("SELECT count(*) FROM other WHERE id = {key}"))?, 1);
+        let error = reader.failure(&read)?;
+        assert!(error.message().contains("in doubt"), "{read}: {error}");
+        reader.run("ROLLBACK; BEGIN ISOLATION LEVEL SERIALIZABLE")?;
+        assert_eq!(reader.integer(&format!("SELECT count(*) FROM t WHERE id = {key}"))?, 1);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_join_that_reads_rows_first_does_not_miss_those_in_doubt() -> anyhow::Result<()> {
     let mut cut_off = CutOff::arrange()?;
     cut_off.kill_coordinator()?;

@@ -72,7 +72,7 @@ impl Applier {
         let mut applier = Applier {
             source,
             next: journal.first(),
-            last_transaction: local::full_xid(xid.unwrap_or_default() as u32),
+            last_transaction: pg::transaction::full_xid(xid.unwrap_or_default() as u32),
             prepared: HashMap::new(),
             copied: Vec::new(),
             targets: HashMap::new(),

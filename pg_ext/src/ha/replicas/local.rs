@@ -78,12 +78,6 @@ pub fn note_change() {
     }
 }
 
-/// Extends a recent transaction id of this node with its epoch.
-pub fn full_xid(xid: u32) -> u64 {
-    let next = pg::transaction::next_xid();
-    next - u64::from((next as u32).wrapping_sub(xid))
-}
-
 /// All replicas on this node.
 pub fn all() -> Result<Vec<Held>, Report> {
     let Some(source) = find_catalog(c"held_replica") else { return Ok(Vec::new()) };
@@ -101,7 +95,7 @@ pub fn all() -> Result<Vec<Held>, Report> {
             source: NodeId(source),
             since: since.parse().ok().required("the start position of a replica")?,
             is_complete,
-            changed_by: full_xid(xmin),
+            changed_by: pg::transaction::full_xid(xmin),
         })
     });
     held.collect()

@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cluster::txn::{IN_DOUBT_AFTER, next_check_after};
+use cluster::txn::{Gid, IN_DOUBT_AFTER, next_check_after};
 use pg::rows::{parse_all, parse_first};
-use pg::{Report, clock, transaction};
+use pg::{Report, clock, session, transaction};
 use pgrx::prelude::*;
 
 use crate::catalog::queries;
@@ -19,12 +19,6 @@ pub struct InDoubt {
     pub xid: pg_sys::TransactionId,
 }
 
-/// Whether a participant may be in doubt, or may have been when the client's statement began. Reads only two words of
-/// shared memory: after a check has found none, the next one is not due for a few seconds.
-pub fn may_be_any() -> bool {
-    is_check_due() || began_before_last_check()
-}
-
 /// Whether a check for participants in doubt is due.
 pub fn is_check_due() -> bool {
     gate::in_doubt_checks()
@@ -33,7 +27,7 @@ pub fn is_check_due() -> bool {
 
 /// Whether a snapshot of the client's statement may be older than the check that found nothing more in doubt: what
 /// ended just before that check is not in it.
-fn began_before_last_check() -> bool {
+pub fn began_before_last_check() -> bool {
     let began = transaction::statement_start();
     gate::in_doubt_checks().is_some_and(|checks| began <= checks.last.load(Ordering::Relaxed))
 }
@@ -84,14 +78,54 @@ pub fn prepared_on(
            AND l.pid IS NULL AND l.locktype OPERATOR(pg_catalog.=) 'relation'
            AND l.virtualtransaction OPERATOR(pg_catalog.=) own.virtualtransaction
            AND l.mode OPERATOR(pg_catalog.<>) 'AccessShareLock'
-           AND l.relation OPERATOR(pg_catalog.=) ANY (
-               SELECT pg_catalog.unnest($1)
-               UNION ALL
-               SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1))",
-        &[relations.to_vec().into(), before_us.into(), age.as_secs_f64().into(), inherited_before.map(|xid| xid.to_string()).into()],
+           AND l.relation OPERATOR(pg_catalog.=) ANY ($1)",
+        &[with_partitions(relations)?.into(), before_us.into(), age.as_secs_f64().into(), inherited_before.map(|xid| xid.to_string()).into()],
     )?;
     let rows = parse_all::<(String, u32)>(&rows)?;
     Ok(rows.into_iter().map(|(gid, xid)| InDoubt { gid, xid: xid.into() }).collect())
+}
+
+/// The relations and their partitions.
+pub fn with_partitions(relations: &[pg_sys::Oid]) -> Result<Vec<pg_sys::Oid>, Report> {
+    let rows = queries::read_latest(
+        pg_sys::InheritsRelationId,
+        "SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent OPERATOR(pg_catalog.=) ANY ($1)",
+        &[relations.to_vec().into()],
+    )?;
+    Ok([relations, &parse_all(&rows)?].concat())
+}
+
+/// The locks for writing of a prepared transaction, if it is a participant in doubt: its id, the relation, and when it
+/// was prepared. An inherited one counts as prepared in the year 2000.
+pub fn locks_if_in_doubt(
+    gid: &str,
+) -> Result<Vec<(u32, pg_sys::Oid, pg_sys::TimestampTz)>, Report> {
+    if !is_check_due() || Gid::parse(gid).is_none() || session::is_standby() {
+        return Ok(Vec::new());
+    }
+    let inherited_before = inherited_before();
+    if !is_any_in_doubt(inherited_before)? {
+        return Ok(Vec::new());
+    }
+    // Only functions are read, because the transaction itself may have locked any relation.
+    let rows = queries::read_latest(
+        pg_sys::RelationRelationId,
+        "WITH locks AS (SELECT * FROM pg_catalog.pg_lock_status() WHERE pid IS NULL)
+         SELECT DISTINCT p.transaction, l.relation, CASE WHEN is_inherited THEN 0
+                ELSE (pg_catalog.extract('epoch', p.prepared OPERATOR(pg_catalog.-) '2000-01-01 00:00+00'::pg_catalog.timestamptz)
+                      OPERATOR(pg_catalog.*) 1000000)::pg_catalog.int8 END
+         FROM pg_catalog.pg_prepared_xact() AS p, locks AS own, locks AS l,
+              LATERAL (SELECT pg_catalog.age(p.transaction) OPERATOR(pg_catalog.>) pg_catalog.age($3::pg_catalog.xid)) AS i(is_inherited)
+         WHERE p.gid OPERATOR(pg_catalog.=) $1
+           AND (is_inherited OR p.prepared OPERATOR(pg_catalog.<=) (pg_catalog.clock_timestamp()
+               OPERATOR(pg_catalog.-) pg_catalog.make_interval(secs => $2)))
+           AND own.transactionid OPERATOR(pg_catalog.=) p.transaction
+           AND l.virtualtransaction OPERATOR(pg_catalog.=) own.virtualtransaction
+           AND l.locktype OPERATOR(pg_catalog.=) 'relation'
+           AND l.mode OPERATOR(pg_catalog.<>) 'AccessShareLock'",
+        &[gid.into(), IN_DOUBT_AFTER.as_secs_f64().into(), inherited_before.map(|xid| xid.to_string()).into()],
+    )?;
+    parse_all(&rows)
 }
 
 /// Whether any participant is prepared.

@@ -1,5 +1,6 @@
 //! Waits for participants in doubt before a statement reads.
 
+use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
 use cluster::txn::IN_DOUBT_WAIT;
@@ -7,13 +8,20 @@ use pg::lists::cells;
 use pg::{Report, locks, plans, session, syscache, transaction};
 use pgrx::prelude::*;
 
+use super::late_commits;
 use super::participants::{
-    InDoubt, in_doubt_on, is_any_prepared, is_check_due, may_be_any, prepared_on,
+    InDoubt, began_before_last_check, in_doubt_on, is_any_prepared, is_check_due, prepared_on,
 };
 use crate::catalog::database;
 use crate::node::serving;
 use crate::txn::snapshot;
 use crate::txn::statement_snapshot::{self, renew_snapshot};
+
+/// Whether a participant may be in doubt, or may have been when a snapshot in use was taken. Reads only three words of
+/// shared memory: after a check has found none, the next one is not due for a few seconds.
+pub fn may_be_any() -> bool {
+    is_check_due() || began_before_last_check() || late_commits::may_be_missed()
+}
 
 /// Waits, with a timeout, for participants in doubt that have locked relations of the statement, and gives it a
 /// snapshot that sees them.
@@ -26,6 +34,7 @@ pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
     unsafe {
         wait_and_renew(
             &tables_of((*statement).plannedstmt),
+            || (*statement).snapshot,
             || statement_snapshot::is_in_use(statement),
             || renew_snapshot(statement),
         )
@@ -33,16 +42,26 @@ pub unsafe fn before_reading(statement: *mut pg_sys::QueryDesc) -> Result<(), Re
 }
 
 /// Waits as [`before_reading`] does for COPY … TO, which reads a table without the executor.
+#[allow(unsafe_code)]
 pub fn before_copy_to(rel: pg_sys::Oid) -> Result<(), Report> {
     if !may_be_any() || !is_user_table(rel) {
         return Ok(());
     }
-    wait_and_renew(&[rel], || false, statement_snapshot::renew_active_snapshot)
+    // SAFETY: the active snapshot is valid, if there is one.
+    unsafe {
+        let active =
+            || if pg_sys::ActiveSnapshotSet() { pg_sys::GetActiveSnapshot() } else { null_mut() };
+        wait_and_renew(&[rel], active, || false, statement_snapshot::renew_active_snapshot)
+    }
 }
 
 /// `is_named`: whether the reader's snapshot is shared with other requests. `renew` gives it a new one, if it can.
-fn wait_and_renew(
+///
+/// SAFETY: `own_snapshot` returns null or a valid snapshot.
+#[allow(unsafe_code)]
+unsafe fn wait_and_renew(
     relations: &[pg_sys::Oid],
+    own_snapshot: impl FnOnce() -> pg_sys::Snapshot,
     is_named: impl FnOnce() -> bool,
     renew: impl FnOnce() -> bool,
 ) -> Result<(), Report> {
@@ -59,21 +78,30 @@ fn wait_and_renew(
         true => in_doubt_on(relations, is_fixed)?,
         false => Vec::new(),
     };
-    if found.is_empty() && is_named() {
-        return Ok(());
-    }
     let deadline = Instant::now() + IN_DOUBT_WAIT;
     for participant in &found {
         wait_for(participant, deadline)?;
     }
     // Renew even if none was found: a participant may have ended between the snapshot and the check.
-    let sees_them = !is_fixed && renew();
-    match found.first() {
-        Some(first) if !sees_them => {
-            Err(in_doubt_error(first, "It was finished after the statement had begun."))
-        }
-        _ => Ok(()),
+    let must_keep_snapshot = is_fixed || (found.is_empty() && is_named());
+    if !must_keep_snapshot && renew() {
+        return Ok(());
     }
+    if let Some(first) = found.first() {
+        return Err(in_doubt_error(first, "It was finished after the statement had begun."));
+    }
+    let since =
+        if is_fixed { session::transaction_start() } else { transaction::statement_start() };
+    // SAFETY: the caller's function returns null or a valid snapshot.
+    if unsafe { late_commits::is_missed(own_snapshot(), relations, since) }? {
+        return Err(Report::new(
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
+            "could not read rows with a snapshot that was taken while a transaction was in doubt",
+        )
+        .detail("That transaction may have been acknowledged before the snapshot, and was committed on this node after it.")
+        .hint("Run the transaction again."));
+    }
+    Ok(())
 }
 
 /// Waits for all participants that have locked some of the relations for writing and are prepared. What
