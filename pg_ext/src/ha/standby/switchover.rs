@@ -1,6 +1,6 @@
 //! Switchover and failover to a node's standby at an administrator's request.
 
-use cluster::metadata::{MetadataCommand, NodeRecord, NodeState, Standby};
+use cluster::metadata::{Metadata, MetadataCommand, NodeRecord, NodeState, Standby};
 use cluster::{NodeId, has_majority_without};
 use pg::Report;
 use pg::wait::{WaitEvent, wait_until};
@@ -12,7 +12,7 @@ use super::sql::all;
 use crate::catalog::{Member, registry};
 use crate::jobs::errors::unknown_node;
 use crate::node::identity::my_identity;
-use crate::node::log_client::{self, propose, unexpected_answer};
+use crate::node::log_client::{self, propose_visibly, unexpected_answer};
 use crate::node::{member_list, serving};
 use crate::rpc::autonomous::AutonomousConnection;
 use crate::rpc::query::RemoteQuery;
@@ -30,7 +30,7 @@ pub fn switch_over(node: NodeId) -> Result<(), Report> {
         )
     })?;
     hand_over(&member, &standby, &mut server)?;
-    wait_until_served(node, &standby)
+    wait_until_replaced(&member, &standby)
 }
 
 /// Has a node's standby promoted. If the primary cannot be fenced, this waits until the node is marked down.
@@ -38,9 +38,8 @@ pub fn fail_over(node: NodeId) -> Result<(), Report> {
     let (member, standby) = node_and_standby(node)?;
     let server = AutonomousConnection::to_member(&member, STANDBY_COMMAND_TIMEOUT);
     let handed_over = server.and_then(|mut server| hand_over(&member, &standby, &mut server));
-    if let Err(report) = handed_over {
-        notice!("waiting until node {node} is marked down: {}", report.message);
-    }
+    let Err(report) = handed_over else { return wait_until_replaced(&member, &standby) };
+    notice!("waiting until node {node} is marked down: {}", report.message);
     wait_until_served(node, &standby)
 }
 
@@ -83,15 +82,17 @@ fn hand_over(
     let handed_over = server
         .call("step_down", &[&true])
         .and_then(|written| wait_until_received(successor, written.one()?))
-        .and_then(|()| propose(MetadataCommand::MarkDown { node: member.id }));
-    if handed_over.is_err() {
-        // The first session is given up if its commit has waited too long for the standby. The fence also expires.
-        let again = AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT);
-        if let Err(report) = again.and_then(|mut it| it.call("step_down", &[&false])) {
-            warning!("node {} does not serve for a minute: {}", member.id, report.message);
-        }
+        .and_then(|()| propose_visibly(MetadataCommand::MarkDown { node: member.id }));
+    handed_over.inspect_err(|_| lift_fence(member))
+}
+
+/// Has a primary serve again whose switchover has failed.
+fn lift_fence(member: &Member) {
+    // The first session is given up if its commit has waited too long for the standby. The fence also expires.
+    let again = AutonomousConnection::to_member(member, STANDBY_COMMAND_TIMEOUT);
+    if let Err(report) = again.and_then(|mut it| it.call("step_down", &[&false])) {
+        warning!("node {} does not serve for a minute: {}", member.id, report.message);
     }
-    handed_over
 }
 
 /// Fails unless a majority of the voters remains without `node`: the log must admit the standby, which has no vote yet.
@@ -146,6 +147,29 @@ fn wait_until_received(mut session: AutonomousConnection, written: i64) -> Resul
     .hint("Check the standby's lag in shardman.gv_stat_replication, and try again when it has caught up."))
 }
 
+/// Waits for the standby of a node that [`hand_over`] has marked down. One that falls out of sync first cannot be promoted
+/// any more, so the primary has to return.
+fn wait_until_replaced(member: &Member, standby: &Standby) -> Result<(), Report> {
+    let node = member.id;
+    let is_active = |it: &Metadata| it.node(node).is_some_and(|it| it.state == NodeState::Active);
+    let is_out_of_sync = |it: &Metadata| it.standby_of(node).is_some_and(|it| !it.is_in_sync);
+    if !log_client::wait_for(SWITCHOVER_PROMOTION_TIMEOUT, |it| {
+        is_active(it) || is_out_of_sync(it)
+    })? {
+        return Err(not_served(node));
+    }
+    if log_client::local_metadata()?.node(node).is_some_and(|it| it.connstr == standby.connstr) {
+        return wait_until_served(node, standby);
+    }
+    lift_fence(member);
+    Err(Report::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        format!("the standby of node {node} has not taken its place"),
+    )
+    .detail("It has fallen out of sync. The node returns with its former server.")
+    .hint("Look at the log of the standby, and try again when shardman.standbys shows it in sync."))
+}
+
 fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
     let serves = |record: &NodeRecord| {
         record.state == NodeState::Active && record.connstr == standby.connstr
@@ -153,13 +177,17 @@ fn wait_until_served(node: NodeId, standby: &Standby) -> Result<(), Report> {
     if log_client::wait_for(SWITCHOVER_PROMOTION_TIMEOUT, |it| it.node(node).is_some_and(serves))? {
         return member_list::wait_until_active(node);
     }
-    Err(Report::new(
+    Err(not_served(node))
+}
+
+fn not_served(node: NodeId) -> Report {
+    Report::new(
         PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
         format!("the standby of node {node} does not serve yet"),
     )
     .hint(
         "shardman.nodes shows how the node stands; the log of the standby shows what it waits for.",
-    ))
+    )
 }
 
 /// Fences this server and ends its clients' sessions, or lifts the fence. Returns the end of its flushed WAL.

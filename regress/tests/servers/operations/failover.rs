@@ -137,6 +137,25 @@ fn a_switchover_does_not_take_the_last_majority_away() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_node_serves_again_when_its_standby_is_lost_in_a_switchover() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(3)?;
+    let (one, admin, id) = (bank(&cluster)?, cluster.superuser(1)?, cluster.member_id(3)?);
+    let standby = add_standby(&cluster, &cluster.superuser_connstr(3), 4)?;
+    let keeper = pause_worker(&standby.superuser()?, "keeper")?;
+    let switchover =
+        std::thread::spawn(move || admin.failure(&format!("SELECT shardman.switch_over({id})")));
+    until(&one, &format!("state = 'down' FROM shardman.nodes WHERE id = {id}"))?;
+    standby.kill()?;
+    drop(keeper);
+    let error = switchover.join().expect("no panic")?;
+    ensure!(error.message().contains("has not taken its place"), "{error}");
+    until(&one, &format!("state = 'active' FROM shardman.nodes WHERE id = {id}"))?;
+    one.run("UPDATE account SET balance = balance + 1")?;
+    ensure!(one.integer("SELECT sum(balance) FROM account")? == ACCOUNTS * 1001);
+    Ok(())
+}
+
+#[test]
 fn two_standbys_are_promoted_one_after_the_other() -> anyhow::Result<()> {
     let cluster = TestCluster::with_proxies(3)?;
     let (one, admin) = (bank(&cluster)?, cluster.superuser(1)?);
