@@ -2,7 +2,7 @@
 
 use std::ptr::null_mut;
 
-use pgrx::pg_sys::{self, Oid};
+use pgrx::pg_sys::{self, AsPgCStr, Oid};
 
 /// Locks a relation until the transaction ends.
 #[allow(unsafe_code)]
@@ -30,6 +30,14 @@ pub fn try_lock_relation(rel: Oid, mode: u32) -> bool {
 pub fn lock_object(catalog: Oid, id: Oid, mode: u32) {
     // SAFETY: the lock manager takes any OID and raises an error for an unknown mode.
     unsafe { pg_sys::LockDatabaseObject(catalog, id, 0, mode as i32) }
+}
+
+/// Locks a schema until the transaction ends, and raises an error if there is none of this name.
+#[allow(unsafe_code)]
+pub fn lock_schema(name: &str, mode: u32) {
+    // SAFETY: the name is a palloc'd C string.
+    let schema = unsafe { pg_sys::get_namespace_oid(name.as_pg_cstr(), false) };
+    lock_object(pg_sys::NamespaceRelationId, schema, mode);
 }
 
 /// Releases a lock of [`lock_object`].

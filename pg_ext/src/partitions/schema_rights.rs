@@ -1,6 +1,7 @@
 //! CREATE on the schemas of leaves, for the length of a statement.
 
 use cluster::identifier::quote_identifier;
+use cluster::sharding::LEAF_SCHEMA;
 use pg::{Report, locks, session, syscache};
 use pgrx::prelude::*;
 
@@ -45,9 +46,6 @@ impl SchemaRights {
 
 /// Waits for other transactions that have borrowed the privileges. GRANT takes no lock on a schema, and fails if
 /// another one commits meanwhile; not every borrower holds the DDL lock.
-#[allow(unsafe_code)]
 fn lock_leaf_schema() {
-    // SAFETY: the name is a C string, and a missing schema raises an error.
-    let schema = unsafe { pg_sys::get_namespace_oid(c"shardman_data".as_ptr(), false) };
-    locks::lock_object(pg_sys::NamespaceRelationId, schema, pg_sys::ShareUpdateExclusiveLock);
+    locks::lock_schema(LEAF_SCHEMA, pg_sys::ShareUpdateExclusiveLock);
 }

@@ -18,7 +18,7 @@ use crate::partitions::lookup::{Leaf, with_subpartitions};
 const BOUND_CONSTRAINT: &str = "shardman_bound";
 /// PostgreSQL cuts the names that it chooses to 63 bytes, between characters of up to 4 bytes. A name
 /// of this length may therefore have lost the partition's number.
-const MAY_BE_CUT: usize = 59;
+pub const MAY_BE_CUT: usize = 59;
 
 /// Which rows of its parent a leaf has.
 pub struct Bound {

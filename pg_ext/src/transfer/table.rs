@@ -2,9 +2,10 @@
 
 use cluster::identifier::quote_identifier;
 use cluster::sharding::{LEAF_SCHEMA, LeafName, subpart_statement};
-use pg::{Report, query};
+use pg::{Report, locks, query};
 use pgrx::prelude::*;
 
+use super::attach::MAY_BE_CUT;
 use super::checks;
 use crate::catalog::ActingAs;
 use crate::catalog::relation::find_by_name;
@@ -22,11 +23,16 @@ pub fn make_like_parent(leaf: &Leaf, schema: &str, more: &str) -> Result<(), Rep
         (None, options) => format!(" WITH ({})", options.join(", ")),
     };
     pg::failpoint::reach(format_args!("before-table-like-parent"));
+    if leaf.name.len() >= MAY_BE_CUT {
+        // Two copies that are created at the same time would get the same truncated name for their array types.
+        locks::lock_schema(schema, pg_sys::ShareUpdateExclusiveLock);
+    }
     Spi::run(&format!(
         "CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING GENERATED
              INCLUDING CONSTRAINTS INCLUDING STORAGE INCLUDING COMPRESSION {more}){with}{}",
         tablespace_clause(leaf.parent)
     ))?;
+    pg::failpoint::reach("after-table-like-parent");
     find_by_name(schema, &leaf.name)
         .map_or(Ok(()), |copy| checks::drop_refusing_checks(leaf.parent, copy))?;
     let owner = owner_of(leaf.parent)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use regress::{ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, eventually, jobs};
+use regress::{Failpoint, ODD_COLUMN, ODD_TABLE, Session, Shape, TestCluster, eventually, jobs};
 
 use crate::operations::lost_disk::{LostDisk, are_equal, have_replicas};
 use crate::twins::are_refused;
@@ -343,6 +343,30 @@ fn replicas_get_earlier_rows_before_a_label_of_an_enum_changes() -> anyhow::Resu
     until(&holder, &format!("count(*) = 2 FROM {replica}"))?;
     assert_eq!(rows_of(&holder, &replica)?, "(1,legacy) (2,pro)");
     ensure!(made(&[&one, &two])? == before, "the replica was rebuilt");
+    Ok(())
+}
+
+#[test]
+fn two_replicas_of_a_table_with_a_long_name_are_built_at_once() -> anyhow::Result<()> {
+    let cluster = TestCluster::up(2)?;
+    let (source, destination) = (cluster.superuser(1)?, cluster.superuser(2)?);
+    let name = "n".repeat(60);
+    cluster.session(1)?.run(&format!(
+        "CREATE TABLE {name} (id int PRIMARY KEY) WITH (distributed_by = 'id', num_parts = 4)"
+    ))?;
+    let created = Failpoint::arm(&cluster, "after-table-like-parent")?;
+    source.run(
+        "SELECT shardman.create_replica(part_name, 2) FROM shardman.parts WHERE node_id = 1",
+    )?;
+    let first = created.reached()?;
+    until(
+        &destination,
+        "count(*) = 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'make_leaves'",
+    )?;
+    drop(first);
+    until(&source, "bool_and(ended IS NOT NULL) FROM shardman.cmd_log")?;
+    let failures = source.rows("SELECT message FROM shardman.cmd_log WHERE status <> 'success'")?;
+    ensure!(failures.is_empty(), "{failures:?}");
     Ok(())
 }
 
