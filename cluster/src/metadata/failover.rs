@@ -87,6 +87,16 @@ impl Metadata {
             .map(|(of, _)| of)
     }
 
+    /// Whether the failover of `id` cannot end before that of `other`: the target of its outcome is fenced, and is `other`
+    /// or waits for `other` in turn.
+    pub fn failover_depends_on(&self, id: NodeId, other: NodeId) -> bool {
+        let target_of = |node: &NodeId| {
+            self.failover_outcome(*node).filter(|_| self.is_failing_over(*node)).map(|it| it.target)
+        };
+        let mut targets = std::iter::successors(target_of(&id), target_of).take(self.nodes.len());
+        target_of(&other).is_some() && targets.any(|target| target == other)
+    }
+
     /// The nodes whose replicas of the node's partitions are in sync.
     pub fn in_sync_replica_nodes(&self, id: NodeId) -> Vec<NodeId> {
         self.replica_nodes(id).into_iter().flat_map(|it| &it.in_sync).copied().collect()

@@ -138,6 +138,9 @@ async fn plan<D: FailoverDriver>(
 ) -> Result<FailoverPlan, D::Error> {
     let mut in_sync = metadata.in_sync_replica_nodes(failed);
     in_sync.retain(|node| !damaged.contains(node) && !metadata.is_given_up(*node));
+    // Such a node was down when the target was chosen. A partition without a replica may have arrived since, by another
+    // failover, and waiting for that node on its account would never end.
+    in_sync.retain(|node| !metadata.failover_depends_on(*node, failed));
     if metadata.version() >= RECORDS_OUTCOMES
         && metadata.failover_outcome(failed).is_none()
         && !driver.has_partitions(failed).await?

@@ -25,6 +25,8 @@ mod standbys;
 mod workers;
 mod world;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use check::Summary;
@@ -36,8 +38,13 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// A panic counts as a fault, so that its seed and its events are printed too.
+fn outcome_of(world: &Rc<World>) -> Result<Summary, String> {
+    catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_else(|_| Err("a panic".into()))
+}
+
 fn run(seed: u64, nodes: Option<u32>, left_out: Option<Safeguard>) -> Result<Summary, String> {
-    let result = World::new(seed, nodes, left_out).run();
+    let result = outcome_of(&World::new(seed, nodes, left_out));
     result.map_err(|fault| format!("{fault}; run it alone with CLUSTER_SEED={seed}"))
 }
 
@@ -45,7 +52,7 @@ fn run(seed: u64, nodes: Option<u32>, left_out: Option<Safeguard>) -> Result<Sum
 fn trace(seed: u64) -> (Result<Summary, String>, Vec<String>) {
     let world = World::new(seed, None, None);
     world.events.replace(Some(Vec::new()));
-    (world.run(), world.events.take().unwrap_or_default())
+    (outcome_of(&world), world.events.take().unwrap_or_default())
 }
 
 /// Runs `count` seeds on all cores, and adds up what has happened. Each failure is printed at once, and fails
@@ -86,6 +93,15 @@ fn no_commit_is_lost_or_divided_and_all_nodes_serve_after_healing() {
     assert!(all.acknowledged > 0 && all.unknown > 0 && all.promotions > 0 && all.lost_disks > 0);
     assert!(all.without_partitions > 0 && all.promoted_standbys > 0 && all.moves > 0);
     assert!(all.old_copies > 0 && all.given_up_standbys > 0);
+}
+
+#[test]
+fn failovers_do_not_wait_for_each_other_when_a_fenced_target_gets_a_partition() {
+    let (result, events) = trace(557_736);
+    assert_eq!(result.err(), None);
+    // The seed is of use only while a partition is promoted on node 1 after that node's own outcome.
+    let at = |text| events.iter().position(|event| event.contains(text)).expect(text);
+    assert!(at("NodeId(1), command: RecordOutcome") < at(r#"source\":4,\"destination\":1"#));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use cluster::sharding::can_take_all;
 use cluster::txn::Incarnation;
 
 use crate::executor::Time;
-use crate::postgres::{Disk, Record, Replicas, Tables, Writes};
+use crate::postgres::{Disk, Partition, Record, Replicas, Tables, Writes};
 use crate::process::{Error, Process};
 use crate::world::{Safeguard, World};
 
@@ -150,7 +150,9 @@ fn promote(world: &Rc<World>, id: NodeId, has_inherited: bool) {
     // Replicas whose promotion the log has decided are complete on their node, and so on its standby.
     let latest = world.latest();
     let is_promoted = |on: NodeId, replicas: &Replicas| {
-        replicas.tables.rows.keys().any(|partition| latest.schema.placement[*partition] == on)
+        // An unfinished one that has a partition of its own node is left from a move that failed.
+        let is_own = |partition: &Partition| latest.schema.placement[*partition] == on;
+        replicas.is_finished && replicas.tables.rows.keys().any(is_own)
     };
     for other in world.ids.iter().filter(|other| **other != id) {
         let node = &mut *world.node(*other);
