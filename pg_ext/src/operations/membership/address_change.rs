@@ -51,6 +51,8 @@ pub fn accept_copy(node: NodeId) -> Result<(), Report> {
         await_promotion_of_replicas(node)?;
         log_client::ask(&Request::AcceptCopy { node })?;
     }
+    // Until this node has applied the acceptance, it may take the lost server for active.
+    log_client::ask(&Request::Confirm)?;
     let is_active = |node: &NodeRecord| node.state == NodeState::Active;
     let serves = |it: &Metadata| !it.has_end_of(node) && it.node(node).is_some_and(is_active);
     if log_client::wait_for(ACCEPT_NODE_TIMEOUT, serves)? {

@@ -11,6 +11,7 @@ use super::server::Server;
 use crate::waiting::{code_of, until};
 
 const ACCEPT: &str = "SELECT shardman.accept_node(3)";
+const REASON: &str = "SELECT coalesce(reason, '') FROM shardman.local_raft_status()";
 
 /// Takes a backup of node 3, changes one of its rows, and kills it. Returns the backup and the row's key.
 fn lose_after_backup(cluster: &TestCluster, one: &Session) -> anyhow::Result<(Server, i64)> {
@@ -24,8 +25,7 @@ fn lose_after_backup(cluster: &TestCluster, one: &Session) -> anyhow::Result<(Se
 fn start_fenced(backup: &Server) -> anyhow::Result<String> {
     backup.start()?;
     eventually("the restored server is fenced", BOUND, || {
-        let reason = "SELECT coalesce(reason, '') FROM shardman.local_raft_status()";
-        Ok(Some(backup.superuser()?.value(reason)?).filter(|it| it.contains("is not known")))
+        Ok(Some(backup.superuser()?.value(REASON)?).filter(|it| it.contains("is not known")))
     })
 }
 
@@ -106,6 +106,23 @@ fn an_old_backup_takes_no_part_in_a_schema_change() -> anyhow::Result<()> {
     cluster.on_node("start", 3)?;
     all_is_well(&cluster)?;
     ensure_changed(&one, T, &[key])
+}
+
+#[test]
+fn accept_node_waits_for_the_server_also_on_a_node_whose_log_lags() -> anyhow::Result<()> {
+    let cluster = TestCluster::with_proxies(4)?;
+    cluster.superuser(1)?.run("SELECT shardman.transfer_leadership(1)")?;
+    // The lost node counts as active until the backup takes its place.
+    set_node_timeout(&cluster, "0")?;
+    let (backup, admin) = (Server::backup_of(&cluster, 3, 3)?, cluster.superuser(4)?);
+    cluster.on_node("kill", 3)?;
+    start_fenced(&backup)?;
+    // Node 4 gets the entry only when the leader sends it again.
+    let entry = cluster.proxy(4).stop_log_at("accept_copy");
+    admin.run(ACCEPT)?;
+    let reason = backup.superuser()?.value(REASON)?;
+    ensure!(reason.is_empty(), "{reason}");
+    entry.wait(BOUND)
 }
 
 #[test]
