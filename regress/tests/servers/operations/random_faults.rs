@@ -142,9 +142,14 @@ fn cut_off(cluster: &TestCluster, node: u16, length: Duration) -> anyhow::Result
 fn fail_over_and_back(cluster: &TestCluster, standby: &Server) -> anyhow::Result<()> {
     let id = cluster.member_id(WITH_STANDBY)?.to_string();
     let directory = PathBuf::from(cluster.superuser(WITH_STANDBY)?.value("SHOW data_directory")?);
+    let proxied = cluster
+        .superuser(2)?
+        .value(&format!("SELECT connstr FROM shardman.nodes WHERE id = {id}"))?;
     lose(standby, || cluster.on_node("kill", WITH_STANDBY).map(drop))?;
     replace(cluster, &id, cluster.port(WITH_STANDBY), &directory)?;
     cluster.superuser(2)?.run(&format!("SELECT shardman.switch_over({id})"))?;
+    // Without its proxy the node would stay in reach of a leader that is cut off, and give that a majority.
+    cluster.superuser(2)?.run(&format!("SELECT shardman.set_node_address({id}, $${proxied}$$)"))?;
     stop(&standby.directory)?;
     replace(cluster, &id, cluster.port(PLACE_OF_STANDBY), &standby.directory)?;
     // The command has kept the former contents.
