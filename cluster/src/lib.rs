@@ -15,6 +15,7 @@ pub mod ddl_log;
 pub mod deadlock;
 mod digits;
 pub mod environment;
+pub mod gateway;
 pub mod identifier;
 mod identity;
 mod ids;

@@ -25,6 +25,7 @@ pub mod plans;
 pub mod privileges;
 pub mod query;
 pub mod random;
+pub mod ready;
 pub mod relation;
 pub mod restart;
 pub mod routing;

@@ -131,3 +131,12 @@ pub fn was_in_archive_recovery() -> bool {
         is_intact && state == pg_sys::DBState::DB_IN_ARCHIVE_RECOVERY
     }
 }
+
+/// Whether the session has a temporary schema, which it keeps when its objects are dropped.
+#[allow(unsafe_code)]
+pub fn has_temporary_objects() -> bool {
+    let (mut temporary, mut toast) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
+    // SAFETY: reads two variables of the backend.
+    unsafe { pg_sys::GetTempNamespaceState(&raw mut temporary, &raw mut toast) };
+    temporary != pg_sys::InvalidOid
+}

@@ -23,6 +23,7 @@ static ENABLE_DELEGATION: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_NODE_STATEMENTS: GucSetting<bool> = GucSetting::<bool>::new(true);
 static ENABLE_ROUTER: GucSetting<bool> = GucSetting::<bool>::new(true);
 static FAN_OUT: GucSetting<FanOut> = GucSetting::<FanOut>::new(FanOut::Allow);
+static GATEWAY: GucSetting<bool> = GucSetting::<bool>::new(false);
 static GLOBAL_ADVISORY_LOCKS: GucSetting<bool> = GucSetting::<bool>::new(false);
 static GLOBAL_SNAPSHOT: GucSetting<bool> = GucSetting::<bool>::new(true);
 static GLOBAL_STATEMENT_SNAPSHOT: GucSetting<bool> = GucSetting::<bool>::new(false);
@@ -85,6 +86,11 @@ pub enum FanOut {
 /// What becomes of a statement that is not limited to one partition of a table.
 pub fn fan_out() -> FanOut {
     FAN_OUT.get()
+}
+
+/// Whether the session's client has said that it is a gateway.
+pub fn is_gateway() -> bool {
+    GATEWAY.get()
 }
 
 /// Whether a new table that does not say is sharded by its own key.
@@ -321,6 +327,14 @@ pub fn define() {
         &FAN_OUT,
         GucContext::Userset,
         GucFlags::default(),
+    );
+    GucRegistry::define_bool_guc(
+        c"shardman.gateway",
+        c"Shows whether the session belongs to shardmanctl gateway.",
+        c"The gateway sets it when it logs in. The session then reports the keys of statements and its own state.",
+        &GATEWAY,
+        GucContext::Backend,
+        GucFlags::REPORT | GucFlags::DISALLOW_IN_FILE,
     );
     define_global_advisory_locks();
     GucRegistry::define_bool_guc(

@@ -24,6 +24,7 @@ mod dispatcher;
 #[cfg(test)]
 mod errors;
 mod failpoint;
+mod gateway;
 mod harm;
 pub mod history;
 mod installed;
@@ -54,6 +55,7 @@ mod wait;
 pub use balancer::Balancer;
 pub use cluster::{CutOff, Lost, Shape, TestCluster};
 pub use failpoint::Failpoint;
+pub use gateway::Gateway;
 pub use harm::{end_sessions, kill_backend};
 pub use installed::Installed;
 pub use keys::{key_on_node, keys_on_node};

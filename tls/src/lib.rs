@@ -12,12 +12,15 @@ mod goodbye;
 mod handshake;
 mod options;
 mod records;
+mod server;
 #[cfg(test)]
 mod tests;
 mod verifier;
 
+pub use certificate::end_point;
 pub use goodbye::Goodbye;
 pub use handshake::Handshake;
 pub use options::{Binding, KEYWORDS, Mode, Options, Problem, Way};
 pub use records::{Content, Keys, Records};
 pub use rustls::ClientConfig;
+pub use server::Server;

@@ -361,7 +361,7 @@ fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'sta
 
 /// The client's certificate with its key. They are compared here because rustls would refuse a
 /// certificate of X.509 version 1 when it compares them.
-fn certified_key(
+pub(crate) fn certified_key(
     certificate: &Path,
     key: &Path,
     provider: &CryptoProvider,

@@ -1,6 +1,6 @@
 //! The arguments. Help texts here are the manual; behaviour is elsewhere.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -51,6 +51,8 @@ pub enum Command {
     Tables(Target),
     /// A web page that shows the cluster, and figures for Prometheus at /metrics
     Console(ConsoleArguments),
+    /// One address for clients, which sends each transaction to the node of its rows
+    Gateway(GatewayArguments),
     /// Run SQL of a file, of standard input or as it is typed, with the statements of shardman.execute()
     Sql(SqlArguments),
     /// Save all nodes as they are at one instant
@@ -221,6 +223,31 @@ pub struct ConsoleArguments {
     /// Where the page is served; port 0 takes a free one
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8532")]
     pub listen: SocketAddr,
+}
+
+/// `gateway`. CONNSTR is a superuser's, and is used only to read the shard map and the verifiers of passwords.
+/// Clients log in as themselves.
+#[derive(Args)]
+pub struct GatewayArguments {
+    #[command(flatten)]
+    pub target: Target,
+    /// Where clients connect; port 0 takes a free one
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6432", value_parser = socket_address)]
+    pub listen: SocketAddr,
+    /// The most sessions that clients share on each node
+    #[arg(long, value_name = "N", default_value = "40", value_parser = clap::value_parser!(u16).range(1..))]
+    pub pool_size: u16,
+    /// The gateway's certificate, in PEM; needed for clients of other machines
+    #[arg(long, value_name = "FILE", requires = "key")]
+    pub certificate: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    pub key: Option<PathBuf>,
+}
+
+fn socket_address(text: &str) -> Result<SocketAddr, String> {
+    let mut addresses = text.to_socket_addrs().map_err(|error| error.to_string())?;
+    addresses.next().ok_or_else(|| "the host has no address".to_owned())
 }
 
 /// `sql`. A statement ends with a semicolon. A script stops at the first error. For COPY … FROM STDIN and

@@ -57,7 +57,8 @@ fn with_defaults(mut config: Config) -> Config {
     config
 }
 
-fn host_and_port(config: &Config) -> (String, u16) {
+/// The first address in `config`.
+pub fn host_and_port(config: &Config) -> (String, u16) {
     let host = match config.get_hosts().first() {
         Some(Host::Tcp(name)) => name.clone(),
         Some(Host::Unix(path)) => path.display().to_string(),

@@ -1,7 +1,7 @@
 //! The operators' command line: reads the arguments, runs one command and turns its result into an exit code. The
 //! commands are in `dev` (development clusters on this machine), `setup` (real servers), `inspect` (querying a
-//! cluster), `rebalance` (moving partitions), `standby` (servers that nodes fail over to), `sql`, `console`, `backup`,
-//! `dump` and `pg_upgrade`.
+//! cluster), `rebalance` (moving partitions), `standby` (servers that nodes fail over to), `sql`, `console`, `gateway`,
+//! `backup`, `dump` and `pg_upgrade`.
 
 mod account;
 mod backup;
@@ -14,6 +14,7 @@ mod dev;
 mod dump;
 mod durable;
 mod exit;
+mod gateway;
 mod inspect;
 mod output;
 mod pg_upgrade;
@@ -65,6 +66,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         Command::Rebalance(arguments) => rebalance::rebalance(&arguments, output),
         Command::Standby(cli::StandbyCommand::Add(arguments)) => standby::add(&arguments, output),
         Command::Console(arguments) => console::run(&arguments, output),
+        Command::Gateway(arguments) => gateway::run(&arguments, output),
         Command::Sql(arguments) => sql::run(&arguments, output),
         Command::Backup(arguments) => backup::save(&arguments, output),
         Command::Restore(arguments) => backup::restore(&arguments, output),

@@ -59,5 +59,5 @@ pub use column_ref::ColumnRef;
 pub use equalities::{same_for_all_rows, under_relabelling};
 pub use levels::Levels;
 pub use partition_key::{TextHash, hash_key};
-pub use plan::{Planned, plan};
+pub use plan::{KeyObserver, Planned, plan};
 pub(crate) use private::runs_for_each_partition;

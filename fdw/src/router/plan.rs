@@ -17,7 +17,7 @@ use super::decision::{Decision, decide};
 use super::gather::separate_source;
 use super::levels::Levels;
 use super::private::RouterPrivate;
-use super::routed::{Repetition, Routed};
+use super::routed::{Key, Repetition, Routed};
 use super::statement_triggers::StatementTriggers;
 use crate::scan::is_for_cursor;
 
@@ -33,6 +33,9 @@ pub enum Planned {
     EachPartition(*mut pg_sys::PlannedStmt),
 }
 
+/// Gets a table of a statement that runs for one partition, and the expressions of its key, with null for NULL.
+pub type KeyObserver<'a> = &'a mut dyn FnMut(pg_sys::Oid, &[*mut Node]) -> Result<(), Report>;
+
 /// Plans a point statement. `parameters` are those that the planner was given.
 ///
 /// # Safety
@@ -43,6 +46,7 @@ pub unsafe fn plan(
     source: *const c_char,
     cursor_options: i32,
     parameters: pg_sys::ParamListInfo,
+    observer: Option<KeyObserver<'_>>,
 ) -> Result<Planned, Error> {
     // SAFETY: called by the planner hook with PostgreSQL's own arguments.
     unsafe {
@@ -67,6 +71,12 @@ pub unsafe fn plan(
             }
             Decision::Taken(routed) => {
                 let repetition = routed.repetition;
+                if let Some(observer) = observer.filter(|_| repetition == Repetition::Once) {
+                    let value =
+                        |key: &Key| key.parameter.map_or(null_mut(), |at| routed.values[at]);
+                    let values: Vec<_> = routed.keys.iter().map(value).collect();
+                    observer(routed.tables[0].relid, &values)?;
+                }
                 let plan = statement(query, routed, !parameters.is_null())?;
                 if cursor_options as u32 & pg_sys::CURSOR_OPT_SCROLL != 0 {
                     (*plan).planTree = materialize((*plan).planTree);

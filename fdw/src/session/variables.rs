@@ -53,6 +53,18 @@ impl Variable {
         unsafe { (*self.0).source > GucSource::PGC_S_ARGV }
     }
 
+    /// Whether the value comes from SET or `set_config()`.
+    pub fn is_set_by_command(self) -> bool {
+        // SAFETY: the pointer comes from the server's list of variables.
+        unsafe { (*self.0).source == GucSource::PGC_S_SESSION }
+    }
+
+    /// Whether only superusers, and roles that were granted it, may set the variable.
+    pub fn needs_privilege(self) -> bool {
+        // SAFETY: the pointer comes from the server's list of variables.
+        unsafe { (*self.0).context == GucContext::PGC_SUSET }
+    }
+
     /// Whether the variable is a placeholder, which no loaded library has defined.
     pub fn is_placeholder(self) -> bool {
         // SAFETY: the pointer comes from the server's list of variables.

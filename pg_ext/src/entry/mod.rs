@@ -6,6 +6,7 @@ pub mod coming_from;
 pub mod error_rewrite;
 mod exchange;
 mod fan_out;
+mod gateway;
 pub mod hooks;
 mod key_lists;
 mod leaving_rows;

@@ -15,7 +15,7 @@ use pgrx::pg_sys::{self, SubTransactionId, SubXactEvent, XactEvent};
 use super::hooks;
 use crate::ddl::common::cached_keys;
 use crate::ha::replicas;
-use crate::rpc::{call_session, effective_user, node_session};
+use crate::rpc::{call_session, effective_user, first_node, node_session};
 use crate::schema_change;
 use crate::tables::triggers::postponed::participant;
 use crate::tables::{references, replicated, row_log, sequence, triggers, unique};
@@ -26,7 +26,7 @@ use crate::txn::{advisory, gate, held_cursors, postmaster_death, snapshot, state
 type Step = unsafe fn(XactEvent::Type);
 type SubtransactionStep = unsafe fn(SubXactEvent::Type, Subtransaction);
 
-const AT_TRANSACTION: [Step; 27] = [
+const AT_TRANSACTION: [Step; 28] = [
     // Flushes what deferred triggers have recorded for unique keys, before any other step reads it.
     unique::at_transaction,
     // Flushes what was recorded for foreign keys, then checks the deferred ones on other nodes.
@@ -34,6 +34,7 @@ const AT_TRANSACTION: [Step; 27] = [
     participant::at_transaction,
     // The user's code has run by now, and nothing is prepared.
     call_session::at_transaction,
+    first_node::at_transaction,
     // These two may add steps to a schema change; all rows are written by now.
     row_log::before_commit,
     replicas::copy_before_commit,

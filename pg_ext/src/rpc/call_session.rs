@@ -156,6 +156,20 @@ pub unsafe fn check_utility(statement: *mut pg_sys::Node) -> Result<(), Report> 
 /// # Safety
 /// `plan` is valid.
 pub unsafe fn check_tables(plan: *mut pg_sys::PlannedStmt) -> Result<(), Report> {
+    // SAFETY: `plan` is valid.
+    match unsafe { ordinary_table_in(plan)? } {
+        Some(rel) => Err(decline(&format!("the ordinary table {}", printed_name(rel)))),
+        None => Ok(()),
+    }
+}
+
+/// A table of a plan of which each node has its own.
+///
+/// # Safety
+/// `plan` is valid.
+pub unsafe fn ordinary_table_in(
+    plan: *mut pg_sys::PlannedStmt,
+) -> Result<Option<pg_sys::Oid>, Report> {
     let is_users = |rel: &pg_sys::Oid| {
         rel.to_u32() >= pg_sys::FirstNormalObjectId
             && syscache::relation_kind(*rel) != pg_sys::RELKIND_VIEW
@@ -167,14 +181,22 @@ pub unsafe fn check_tables(plan: *mut pg_sys::PlannedStmt) -> Result<(), Report>
     // Only now is the registry asked for, since the queries that load it come here, too.
     for rel in tables.filter(is_users) {
         if registry()?.managed_id(rel).is_none() {
-            return Err(decline(&format!("the ordinary table {}", printed_name(rel))));
+            return Ok(Some(rel));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Declines a call for a built-in function whose effect would belong to this session or this node.
 pub fn check_function(function: pg_sys::Oid) -> Result<(), Report> {
+    match is_of_this_node(function) {
+        true => Err(decline(&format!("the function {}", syscache::function_name(function)))),
+        false => Ok(()),
+    }
+}
+
+/// Whether the effect of a built-in function belongs to its session or its node. Raises nothing.
+pub fn is_of_this_node(function: pg_sys::Oid) -> bool {
     use pg_sys::*;
     const OF_THIS_NODE: [RangeInclusive<u32>; 9] = [
         F_PG_NOTIFY..=F_PG_NOTIFY,
@@ -188,10 +210,7 @@ pub fn check_function(function: pg_sys::Oid) -> Result<(), Report> {
         F_LO_IMPORT_TEXT_OID.to_u32()..=F_LO_IMPORT_TEXT_OID.to_u32(),
         F_PG_CURSOR..=F_PG_CURSOR,
     ];
-    match OF_THIS_NODE.iter().any(|it| it.contains(&function.to_u32())) || leaves_state(function) {
-        true => Err(decline(&format!("the function {}", syscache::function_name(function)))),
-        false => Ok(()),
-    }
+    OF_THIS_NODE.iter().any(|it| it.contains(&function.to_u32())) || leaves_state(function)
 }
 
 /// Whether a function is `setseed()`, or one of PostgreSQL's for session-level advisory locks. Raises nothing.

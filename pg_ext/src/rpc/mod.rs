@@ -6,6 +6,7 @@ pub mod autonomous;
 pub mod autonomous_pool;
 pub mod call_session;
 pub mod effective_user;
+pub mod first_node;
 pub mod forwarded_settings;
 pub mod forwarded_time;
 mod links;

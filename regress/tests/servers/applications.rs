@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use regress::{Balancer, ORDINARY_ROLE, TestCluster};
+use regress::{Balancer, Gateway, ORDINARY_ROLE, TestCluster};
 
 use crate::manual::{blocks, page};
 use crate::privileges::superusers;
@@ -100,6 +100,13 @@ fn applications_run_unchanged() -> anyhow::Result<()> {
         tools.run(application, balancer.port()).context("on a cluster")?;
     }
     regress::schemas_are_equal(&superusers(&cluster)?)
+}
+
+#[test]
+fn applications_run_unchanged_through_a_gateway() -> anyhow::Result<()> {
+    let (tools, cluster) = (Tools::install()?, TestCluster::up(3)?);
+    let gateway = Gateway::start(&cluster, &[])?;
+    APPLICATIONS.iter().try_for_each(|application| tools.run(application, gateway.port()))
 }
 
 #[test]

@@ -42,6 +42,7 @@ mod fan_out;
 mod foreign_keys;
 mod fragments;
 mod function_bodies;
+mod gateway;
 mod generated_columns;
 mod global_views;
 mod health;

@@ -21,6 +21,7 @@ use crate::catalog::own_work::OwnWork;
 use crate::catalog::relation::is_leaf_schema;
 use crate::ddl::{self, is_off_limits};
 use crate::entry::coming_from::polarx_direct;
+use crate::entry::gateway;
 use crate::ha::standby;
 use crate::node::session_kind::{is_known_user_session, is_node_session};
 use crate::settings;
@@ -53,6 +54,9 @@ unsafe extern "C-unwind" fn post_parse_analyze(
             && (*(*query).utilityStmt).type_ == pg_sys::NodeTag::T_ExecuteStmt
         {
             pg::callback(|| Ok(polarx_direct::resolve((*query).utilityStmt.cast())?));
+        }
+        if gateway::is_sent_by_gateway((*pstate).p_sourcetext) {
+            pg::callback(|| gateway::after_analysis(query));
         }
         check_leaf_access(pstate, query);
     }

@@ -102,10 +102,7 @@ fn state_of_session(registry: &Registry) -> Option<&'static str> {
     if registry.has_row_logs() && settings::consistency_model() == ConsistencyModel::Optimistic {
         return Some("shardman.consistency_model is optimistic");
     }
-    let (mut temporary, mut toast) = (pg_sys::InvalidOid, pg_sys::InvalidOid);
-    // SAFETY: reads two variables of the backend.
-    unsafe { pg_sys::GetTempNamespaceState(&raw mut temporary, &raw mut toast) };
-    if temporary != pg_sys::InvalidOid {
+    if pg::session::has_temporary_objects() {
         return Some("the session has created temporary objects");
     }
     (HAS_STATE.get() || advisory::holds_any())

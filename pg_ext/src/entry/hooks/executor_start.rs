@@ -11,9 +11,9 @@ use pg::restart::QueryRestart;
 use pgrx::prelude::*;
 
 use super::{action_depth, check_plans, guarded, partition_check, row_requests, sender_triggers};
-use crate::entry::fan_out;
+use crate::entry::{fan_out, gateway};
 use crate::node::serving;
-use crate::rpc::{call_session, effective_user, forwarded_time};
+use crate::rpc::{call_session, effective_user, first_node, forwarded_time};
 use crate::schema_change;
 use crate::settings::{self, FanOut};
 use crate::tables::references::moving_actions;
@@ -48,6 +48,9 @@ unsafe extern "C-unwind" fn start(statement: *mut pg_sys::QueryDesc, flags: c_in
         }
         if call_session::is_calling() {
             pg::callback(|| Ok(call_session::check_tables((*statement).plannedstmt)?));
+        }
+        if first_node::is_gateway_session() {
+            pg::callback(|| Ok(gateway::check_relations((*statement).plannedstmt)?));
         }
         if advisory::is_check_due() {
             pg::callback(|| Ok(advisory::check_locks()?));

@@ -11,8 +11,9 @@ use pgrx::prelude::*;
 use super::{calls, guarded, users_functions};
 use crate::catalog::{ActingAs, database};
 use crate::ddl;
+use crate::entry::gateway;
 use crate::node::serving;
-use crate::rpc::effective_user;
+use crate::rpc::{effective_user, first_node};
 use crate::tables::sequence;
 use crate::txn::lasting_effects;
 
@@ -48,6 +49,9 @@ unsafe extern "C-unwind" fn object_access(
         if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE {
             lasting_effects::note_function(object);
             calls::before_function(object);
+            if first_node::is_gateway_session() {
+                pg::callback(|| Ok(gateway::before_function(object)?));
+            }
             if ActingAs::has_rights_of_extension() {
                 pg::callback(|| Ok(users_functions::before_lookup(object)?));
             } else if effective_user::is_to_be_resumed() {

@@ -25,6 +25,7 @@ use super::{
     partitionwise, scrolling, steady,
 };
 use crate::catalog::{database, registry};
+use crate::entry::gateway;
 use crate::node::session_kind::is_node_session;
 use crate::node::{identity, serving};
 use crate::rpc::effective_user;
@@ -248,12 +249,16 @@ unsafe fn before(
         };
         let needs_parent = why_via_parent.is_some() && can_use_parent();
         let mut by_partition = std::ptr::null_mut();
+        let is_of_gateway = gateway::is_sent_by_gateway(source);
         if let Some(reason) = why_via_parent.filter(|_| needs_parent) {
             explain::record_not_routed(query, reason);
         } else if settings::enable_router() {
             let outer = unique::begin_planning(source);
             let planned = fast_paths::attempt("router", || {
-                router::plan(query, source, cursor_options, parameters)
+                let report: router::KeyObserver<'_> =
+                    &mut |table, values| gateway::report_key(query, table, values);
+                let observer = is_of_gateway.then_some(report);
+                router::plan(query, source, cursor_options, parameters, observer)
             })?;
             unique::end_planning(outer);
             match planned.unwrap_or(Planned::NotOurs) {
@@ -274,6 +279,9 @@ unsafe fn before(
                 }
                 Planned::NotOurs => {}
             }
+        }
+        if is_of_gateway {
+            gateway::report_keyless(query)?;
         }
         if reads_sharded(query)? {
             ctid::check_comparisons(query, false)?;

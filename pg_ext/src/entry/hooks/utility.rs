@@ -15,8 +15,8 @@ use super::repeat::repeat;
 use super::{calls, changed_names, copy, guarded, truncate};
 use crate::catalog::event_triggers::EventTriggers;
 use crate::ddl::{self, Finish, Reach, Received, Step};
-use crate::entry::utility;
-use crate::rpc::call_session;
+use crate::entry::{gateway, utility};
+use crate::rpc::{call_session, first_node};
 use crate::tables::references;
 use crate::tables::unique::{self, KeyMaintenance};
 use crate::txn::statement_snapshot::CopySnapshot;
@@ -137,8 +137,12 @@ unsafe fn run(
         if call_session::is_calling() {
             pg::callback(|| Ok(call_session::check_utility((*pstmt).utilityStmt)?));
         }
+        let is_top_level = context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL;
+        if first_node::is_gateway_session() {
+            pg::callback(|| Ok(gateway::before_utility((*pstmt).utilityStmt, is_top_level)?));
+        }
         let decision = before(pstmt, query_string, context);
-        if context == pg_sys::ProcessUtilityContext::PROCESS_UTILITY_TOPLEVEL
+        if is_top_level
             && let Some(call) = Call::of_utility(pstmt, params, dest)
             && calls::before_top_level(Some(call))
         {

@@ -16,6 +16,7 @@ use super::bounds::bounds_of;
 use super::identity::is_identity_call;
 use crate::catalog::{ActingAs, ManagedSequence, registry};
 use crate::node::log_client;
+use crate::rpc::first_node;
 
 /// The sub-id of the object lock that serializes refills. Nothing else locks a relation with it.
 const REFILL: u16 = 1;
@@ -40,7 +41,10 @@ fn nextval(rel: pg_sys::Oid, fcinfo: pg_sys::FunctionCallInfo) -> i64 {
 fn next_value(rel: pg_sys::Oid, checks_permissions: bool) -> Result<i64, Report> {
     lock(rel)?;
     let known = registry()?;
-    let Some(sequence) = known.sequence(rel) else { return Ok(native(rel, checks_permissions)) };
+    let Some(sequence) = known.sequence(rel) else {
+        check_local_use(rel)?;
+        return Ok(native(rel, checks_permissions));
+    };
     let next = || native(rel, checks_permissions);
     loop {
         if let Some(value) = blocks::draw(rel, sequence.id, next) {
@@ -114,6 +118,16 @@ pub fn take_value(sequence: &ManagedSequence, bounds: &SequenceBounds) -> Result
     let unbounded = SequenceBounds { min: i64::MIN, max: i64::MAX, cycle: false, ..*bounds };
     let next = take_block(sequence, &unbounded, 1)?.map(|block| block.first);
     next.or_else(|| bounds.first_beyond()).ok_or_else(|| exhausted(sequence.rel, bounds))
+}
+
+/// Keeps the clients of a gateway from counting with the sequences of several nodes, if this one is not managed.
+pub fn check_local_use(rel: pg_sys::Oid) -> Result<(), Report> {
+    match first_node::is_to_be_checked() {
+        true => {
+            first_node::require_first_node(&format!("the ordinary sequence {}", relation_name(rel)))
+        }
+        false => Ok(()),
+    }
 }
 
 /// Calls PostgreSQL's own `nextval`.

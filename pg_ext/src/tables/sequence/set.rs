@@ -6,7 +6,7 @@ use pg::{OrRaise, Report};
 use pgrx::prelude::*;
 
 use super::bounds::bounds_of;
-use super::draw::{check_privileges, lock, propose, set_as_owner, set_native};
+use super::draw::{check_local_use, check_privileges, lock, propose, set_as_owner, set_native};
 use super::{blocks, forget};
 use crate::catalog::{ManagedSequence, registry};
 
@@ -27,7 +27,10 @@ fn set(rel: pg_sys::Oid, value: i64, is_called: bool) -> Result<i64, Report> {
     let known = registry()?;
     match known.sequence(rel) {
         Some(sequence) => set_managed(sequence, value, is_called)?,
-        None => set_native(rel, value, is_called),
+        None => {
+            check_local_use(rel)?;
+            set_native(rel, value, is_called);
+        }
     }
     Ok(value)
 }
