@@ -12,6 +12,7 @@ mod client;
 mod compare;
 mod copies;
 mod cpu;
+mod gateway;
 mod keys;
 mod machine;
 mod markdown;

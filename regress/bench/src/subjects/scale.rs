@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 
 use crate::client::Client;
+use crate::gateway::Gateway;
 use crate::quota::Quotas;
 use crate::servers::{Servers, Shape};
 use crate::tools::Tools;
@@ -63,21 +64,36 @@ const OF_TWO_TENANTS: &str = "UPDATE account SET balance = balance - 1 WHERE t =
 struct Workload {
     description: &'static str,
     script: String,
-    /// Whether each client asks for tenants of its own server only.
-    is_at_home: bool,
+    route: Route,
+}
+
+/// How clients reach the rows of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    /// Each asks for tenants of its own node only.
+    AtHome,
+    AnyNode,
+    /// All connect to one gateway, which like them has no quota.
+    Gateway,
 }
 
 fn workloads() -> Vec<Workload> {
     let block = |statements| format!("BEGIN;\n{statements}COMMIT;\n");
     let all = [
-        ("point SELECT, client on the row's node", SELECT.to_owned(), true),
-        ("transaction of a tenant, client on the rows' node", block(OF_TENANT), true),
-        ("point SELECT, any node", SELECT.to_owned(), false),
-        ("transaction of a tenant, any node", block(OF_TENANT), false),
-        ("the same as one delegated CALL, any node", "CALL book(:t, :a);\n".to_owned(), false),
-        ("transaction of two tenants, any node", block(OF_TWO_TENANTS), false),
+        ("point SELECT, client on the row's node", SELECT.to_owned(), Route::AtHome),
+        ("transaction of a tenant, client on the rows' node", block(OF_TENANT), Route::AtHome),
+        ("point SELECT, through a gateway", SELECT.to_owned(), Route::Gateway),
+        ("transaction of a tenant, through a gateway", block(OF_TENANT), Route::Gateway),
+        ("point SELECT, any node", SELECT.to_owned(), Route::AnyNode),
+        ("transaction of a tenant, any node", block(OF_TENANT), Route::AnyNode),
+        (
+            "the same as one delegated CALL, any node",
+            "CALL book(:t, :a);\n".to_owned(),
+            Route::AnyNode,
+        ),
+        ("transaction of two tenants, any node", block(OF_TWO_TENANTS), Route::AnyNode),
     ];
-    all.map(|(description, script, is_at_home)| Workload { description, script, is_at_home }).into()
+    all.map(|(description, script, route)| Workload { description, script, route }).into()
 }
 
 /// Measures and prints the table.
@@ -152,10 +168,16 @@ impl<'a> System<'a> {
     fn rate(&self, workload: &Workload) -> anyhow::Result<f64> {
         let Options { clients, warm, seconds, .. } = *self.options;
         fs::create_dir(&self.dir)?;
+        let has_gateway = self.is_cluster && workload.route == Route::Gateway;
+        let gateway =
+            has_gateway.then(|| Gateway::start(self.tools, self.servers.port(1))).transpose()?;
         let mut commands = Vec::new();
         for number in 1..=self.servers.count() {
             let script = self.dir.join(format!("script{number}"));
-            fs::write(&script, self.drawing(number, workload.is_at_home)? + &workload.script)?;
+            fs::write(
+                &script,
+                self.drawing(number, workload.route == Route::AtHome)? + &workload.script,
+            )?;
             let mut pgbench = self.tools.postgres("pgbench");
             pgbench
                 .args([
@@ -165,7 +187,10 @@ impl<'a> System<'a> {
                     "--username=postgres",
                 ])
                 .args([
-                    format!("--port={}", self.servers.port(number)),
+                    format!(
+                        "--port={}",
+                        gateway.as_ref().map_or(self.servers.port(number), Gateway::port)
+                    ),
                     format!("--client={clients}"),
                 ])
                 .args([format!("--time={}", warm + seconds + 4), format!("--random-seed={number}")])
@@ -189,6 +214,12 @@ impl<'a> System<'a> {
             ensure!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
         }
         let done = count_logged(&self.dir, first..first + seconds)?;
+        if let Some(gateway) = gateway {
+            let statements =
+                count_logged(&self.dir, 0..u64::MAX)? * workload.script.matches(';').count() as u64;
+            let cost = gateway.cpu_seconds()? * 1e6 / statements as f64;
+            eprintln!("bench: the gateway has taken {cost:.1} µs of CPU a statement");
+        }
         fs::remove_dir_all(&self.dir)?;
         let (rate, count) = (done as f64 / seconds as f64, self.servers.count());
         let system = if self.is_cluster { "nodes" } else { "plain servers" };
