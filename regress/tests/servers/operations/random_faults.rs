@@ -152,10 +152,9 @@ fn fail_over_and_back(cluster: &TestCluster, standby: &Server) -> anyhow::Result
     cluster.superuser(2)?.run(&format!("SELECT shardman.set_node_address({id}, $${proxied}$$)"))?;
     stop(&standby.directory)?;
     replace(cluster, &id, cluster.port(PLACE_OF_STANDBY), &standby.directory)?;
-    // The command has kept the former contents.
-    [&directory, &standby.directory]
-        .iter()
-        .try_for_each(|it| Ok(std::fs::remove_dir_all(it.with_extension("old"))?))
+    // The command keeps the former contents if pg_rewind could not use them.
+    let former = [&directory, &standby.directory].map(|it| it.with_extension("old"));
+    former.iter().filter(|it| it.exists()).try_for_each(|it| Ok(std::fs::remove_dir_all(it)?))
 }
 
 /// Has persons take each other's unique names until `stop` is set, whatever fails.
