@@ -15,6 +15,7 @@ use super::protocol::wire::first;
 /// Nothing more is read for a peer while so many bytes wait to be sent to it.
 pub const BACKLOG: usize = 256 << 10;
 const LEAST_READ: usize = 4 << 10;
+const MOST_READ: usize = 64 << 10;
 
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
@@ -32,11 +33,14 @@ pub struct Socket {
     pub output: BytesMut,
     /// Whether TLS may still hold bytes that were written.
     needs_flush: bool,
+    /// The room that the next read gets at least.
+    read_size: usize,
 }
 
 impl Socket {
     pub fn new(stream: Box<dyn Stream>) -> Socket {
-        Socket { stream, input: BytesMut::new(), output: BytesMut::new(), needs_flush: false }
+        let (input, output) = Default::default();
+        Socket { stream, input, output, needs_flush: false, read_size: LEAST_READ }
     }
 
     pub fn has_unsent(&self) -> bool {
@@ -61,15 +65,17 @@ impl Socket {
 
     /// Ready when there is more input. The end of the stream is an error.
     pub fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let is_full = self.input.len() == self.input.capacity();
-        // A buffer that a read has filled grows, for fewer system calls in long results.
-        self.input.reserve(if is_full { self.input.len().max(LEAST_READ) } else { LEAST_READ });
+        self.input.reserve(self.read_size);
         match ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context))? {
             0 => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
                 "the connection was closed",
             ))),
-            _ => Poll::Ready(Ok(())),
+            read => {
+                // Long results take fewer system calls in larger pieces.
+                self.read_size = (2 * read).clamp(LEAST_READ, MOST_READ);
+                Poll::Ready(Ok(()))
+            }
         }
     }
 
@@ -99,8 +105,9 @@ impl Socket {
 
     /// Frees the memory that long messages have needed.
     pub fn shrink(&mut self) {
+        self.read_size = LEAST_READ;
         for buffer in [&mut self.input, &mut self.output] {
-            if buffer.is_empty() && buffer.try_reclaim(16 * LEAST_READ) {
+            if buffer.is_empty() && buffer.try_reclaim(MOST_READ) {
                 *buffer = BytesMut::new();
             }
         }

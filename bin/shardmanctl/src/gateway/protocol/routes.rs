@@ -43,6 +43,7 @@ struct Learned {
 pub struct Pattern {
     learned: RwLock<Option<Learned>>,
     is_confined: AtomicBool,
+    is_reported: AtomicBool,
 }
 
 impl Pattern {
@@ -62,11 +63,16 @@ impl Pattern {
             Some(Learned { effects: route.effects, key });
     }
 
-    /// Keeps the transactions that begin with such a statement on the first node, for good. Returns whether that has
-    /// changed where they run.
-    pub fn confine(&self) -> bool {
-        !self.is_confined.swap(true, Ordering::Relaxed)
+    /// Keeps the transactions that begin with such a statement on the first node, for good.
+    pub fn confine(&self) {
+        self.is_confined.store(true, Ordering::Relaxed);
+    }
+
+    /// True once, as soon as the pattern both is confined and has a route that it would take otherwise.
+    pub fn take_news_of_confinement(&self) -> bool {
+        self.is_confined.load(Ordering::Relaxed)
             && self.learned.read().unwrap_or_else(PoisonError::into_inner).is_some()
+            && !self.is_reported.swap(true, Ordering::Relaxed)
     }
 
     /// Where a statement of this pattern runs best, and what it may do if that is known.

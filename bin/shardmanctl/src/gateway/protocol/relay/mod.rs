@@ -120,8 +120,8 @@ pub struct Relay<'a> {
     shape: DefaultHasher,
     /// The request whose route has been learned.
     routed: u64,
-    /// Whether the node has reported that the transaction needs the first one.
-    is_confined: bool,
+    /// Why the transaction needs the first node, if it does.
+    confinement: Option<String>,
     /// Whether the queue began with a BEGIN that was held back.
     begins: bool,
     has_failed: bool,
@@ -164,7 +164,7 @@ impl<'a> Relay<'a> {
             status: b'I',
             shape: routes.hasher(),
             routed: 0,
-            is_confined: false,
+            confinement: None,
             begins: false,
             has_failed: false,
             may_repeat: true,

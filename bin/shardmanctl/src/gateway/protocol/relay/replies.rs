@@ -83,9 +83,9 @@ impl Relay<'_> {
         let (name, value) = (fields.text()?, fields.text()?);
         if name == ROUTE.as_bytes() {
             self.learn(value);
+            self.remark_on_confinement();
         } else if name == CONFINED.as_bytes() {
-            self.confine(&format!("one has used {}", String::from_utf8_lossy(value)));
-            self.is_confined = true;
+            self.confine(format!("one has used {}", String::from_utf8_lossy(value)));
         }
         let is_for_client = self.session.note_status(name, value);
         self.client.settings.clone_from(&self.session.settings);
@@ -114,10 +114,19 @@ impl Relay<'_> {
         }
     }
 
-    fn confine(&mut self, reason: &str) {
+    fn confine(&mut self, reason: String) {
         // The session of a pinned client stays where it is, and its opener is long past.
-        if let Some(opener) = self.work.opener.as_ref().filter(|_| !self.session.is_pinned)
-            && opener.pattern.confine()
+        if let Some(opener) = self.work.opener.as_ref().filter(|_| !self.session.is_pinned) {
+            opener.pattern.confine();
+        }
+        self.confinement = Some(reason);
+        self.remark_on_confinement();
+    }
+
+    /// A node may report the confinement before the route, or after it.
+    fn remark_on_confinement(&mut self) {
+        if let (Some(opener), Some(reason)) = (&self.work.opener, &self.confinement)
+            && opener.pattern.take_news_of_confinement()
         {
             let sql = opener.without_literals();
             self.remarks.push(format!(
@@ -207,11 +216,10 @@ impl Relay<'_> {
         if self.circumstances.is_first_node {
             return None;
         }
-        let is_missing = has_done_nothing && OF_ONE_NODE.contains(&problem.code());
-        if is_missing {
-            self.confine(&format!("another node has answered {:?}", problem.to_string()));
+        if has_done_nothing && OF_ONE_NODE.contains(&problem.code()) {
+            self.confine(format!("another node has answered {:?}", problem.to_string()));
         }
-        (is_missing || (has_done_nothing && self.is_confined))
+        (has_done_nothing && self.confinement.is_some())
             .then_some(Interruption::NeedsFirstNode(problem))
     }
 

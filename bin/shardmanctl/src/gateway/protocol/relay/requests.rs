@@ -192,7 +192,7 @@ impl Relay<'_> {
         }
         self.deallocated = None;
         let is_clients = !name.is_empty() && self.client.statements.contains_key(&name[..]);
-        if is_clients || self.stand_ins > 0 {
+        if is_clients || (self.stand_ins > 0 && !self.session.is_pinned) {
             put(out, b'C', &[b"S", name, b"\0"]);
             self.ask(Asker::Preamble, Request::Other);
         }
