@@ -62,7 +62,7 @@ impl From<Problem> for End {
     }
 }
 
-/// Who a client is to the nodes.
+/// What the gateway needs to open sessions as a client's user.
 pub struct Identity {
     pub login: Arc<Login>,
     pub keys: Option<Keys>,
@@ -350,7 +350,7 @@ impl Client {
     }
 }
 
-/// Sends what waits, and is ready when either side has sent more or has taken all.
+/// Sends what waits, and is ready when either side has sent more or is gone.
 fn exchange(
     client: &mut Socket,
     session: &mut Socket,

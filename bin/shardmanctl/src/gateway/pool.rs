@@ -104,6 +104,7 @@ impl Node {
         (login, keys): (&Arc<Login>, Option<&Keys>),
         settings: &[u8],
     ) -> Result<Lease, Failure> {
+        // The semaphore is never closed, so there is always a permit.
         let place = self.places.clone().acquire_owned().await.ok();
         let server = match self.take_idle(login, settings) {
             Some(server) => server,

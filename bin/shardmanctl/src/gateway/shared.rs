@@ -72,6 +72,7 @@ impl Gateway {
         if let Some(client) = client
             && client.send(request).await.is_ok()
         {
+            // The client answers by dropping the request, so the error is the answer.
             done.await.ok();
         }
     }

@@ -177,7 +177,7 @@ impl<'a> Batch<'a> {
     fn work(mut self, messages: &[Message<'_>]) -> Work {
         let count = |tags: &[u8]| messages.iter().filter(|it| tags.contains(&it.tag)).count();
         let only_prepares = count(b"PDC") + 1 == messages.len() && count(b"S") == 1;
-        // Whoever names a statement may look the OIDs of its description up, in the catalogues of the first node.
+        // A client that names a statement may look up the OIDs of its description in the first node's catalogues.
         let unnamed = self.parsed.pop().filter(|(name, _)| name.is_empty() && count(b"BQ") == 0);
         let opener = self.opener.or(unnamed.map(|(_, statement)| Run {
             statement,

@@ -111,7 +111,7 @@ pub struct ClientState {
     pub statements: HashMap<Box<[u8]>, Arc<Statement>>,
     /// The SQL that repeats its SET commands.
     pub settings: Arc<[u8]>,
-    /// What it has been told.
+    /// The values that ParameterStatus messages have given it.
     pub parameters: Arc<Parameters>,
     /// See [`Statement::read`].
     pub scope: u64,

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::{BufMut, BytesMut};
 use postgres_protocol::message::backend::Header;
 
-/// PostgreSQL takes no longer message.
+/// PostgreSQL's limit for the length of a message.
 const LONGEST: usize = 1 << 30;
 
 /// A complete message.

@@ -36,7 +36,7 @@ impl From<Problem> for Interruption {
     }
 }
 
-/// Who has asked.
+/// The origin of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asker {
     Client,
@@ -106,7 +106,7 @@ pub struct Relay<'a> {
     is_copying_in: bool,
     /// Whether a statement has been bound whose outcome decides what later messages mean.
     awaits_executions: bool,
-    /// Whether a statement that was just parsed again no longer has the types that the client knows.
+    /// Whether a statement that was just parsed again has other types than the client knows.
     is_outdated: bool,
     /// The client's statement that a DEALLOCATE is about to remove.
     deallocated: Option<Box<[u8]>>,
